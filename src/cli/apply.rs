@@ -10,6 +10,7 @@
 //! failed, no step grants anything.
 
 mod bucket;
+mod history;
 mod restrictions;
 
 use std::collections::BTreeSet;
@@ -154,6 +155,14 @@ fn apply(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
     }
     for remote in &setup.remote {
         run.record("remote", &remote.name, false, apply_remote(client, remote));
+    }
+    if let Some(seconds) = setup.default_window_s {
+        run.record(
+            "option",
+            "default-undelete-window",
+            false,
+            history::apply_default_window(client, seconds),
+        );
     }
     let mut account = None;
     let mut buckets = Vec::new();

@@ -18,7 +18,7 @@ use crate::{
 
 #[derive(Subcommand)]
 pub enum BucketVerb {
-    /// List the buckets with their sizes, noncurrent versions, uploads and quotas
+    /// List the buckets with their sizes, noncurrent versions, uploads, history and quotas
     List(OnAdmin<()>),
     /// Show or change the erasure coding of the bucket's new objects
     Erasure(OnAdmin<ErasureArgs>),
@@ -107,13 +107,19 @@ impl ErasureArgs {
 impl CompactArgs {
     fn run(self, target: &Target) -> Outcome {
         admin::call::<SetBucketErasure>(target, &[&self.bucket], &[("compact", "true")])?;
-        let read = || admin::call::<GetBucketErasure>(target, &[&self.bucket], &[]);
         if !self.no_wait {
-            let ended = "the compaction has not ended within a day\nhint: see `stria cluster status`";
-            erasure::wait_until_rewritten("compacting MiB", read, |status| status.compaction.ok_or(ended))?;
+            wait_for_compaction(target, &self.bucket)?;
         }
-        Ok(admin::rendered(&read()?, erasure::render_compaction))
+        let status = admin::call::<GetBucketErasure>(target, &[&self.bucket], &[])?;
+        Ok(admin::rendered(&status, erasure::render_compaction))
     }
+}
+
+/// Waits for the compaction of a bucket's packs, and shows its progress.
+pub fn wait_for_compaction(target: &Target, bucket: &str) -> Outcome<()> {
+    let read = || admin::call::<GetBucketErasure>(target, &[bucket], &[]);
+    let ended = "the compaction has not ended within a day\nhint: see `stria cluster status`";
+    erasure::wait_until_rewritten("compacting MiB", read, |status| status.compaction.ok_or(ended))
 }
 
 fn list(target: &Target) -> Outcome {
@@ -127,10 +133,13 @@ fn list(target: &Target) -> Outcome {
         "noncurrent bytes",
         "uploads",
         "upload bytes",
+        "history objects",
+        "history bytes",
     ];
     let mut table = Table::new("buckets", columns);
     let admin = target.admin()?;
-    for it in admin.call::<GetUsage>(&[])?.buckets {
+    let buckets = admin.call::<GetUsage>(&[])?.buckets;
+    for it in &buckets {
         table.push(vec![
             json!(it.name),
             json!(it.objects),
@@ -141,7 +150,14 @@ fn list(target: &Target) -> Outcome {
             json!(it.noncurrent_bytes),
             json!(it.uploads),
             json!(it.upload_bytes),
+            json!(it.history_objects),
+            json!(it.history_bytes),
         ]);
+    }
+    // The fields of the JSON are always the same, but the text omits history if there is none.
+    let document = table.to_json();
+    if buckets.iter().all(|it| it.history_objects == 0) {
+        table.drop_last_columns(2);
     }
     // A server with one directory has no cluster status.
     let is_partial = admin.call::<GetClusterStatus>(&[]).is_ok_and(|status| status.pgs_unavailable > 0);
@@ -150,5 +166,5 @@ fn list(target: &Target) -> Outcome {
             "warning: some PGs are unavailable, so these totals may be too low\nhint: run `stria status`"
         ));
     }
-    Ok(Report::table(&table).with_problem(is_partial))
+    Ok(Report::new(table.to_text(), document).with_problem(is_partial))
 }

@@ -156,6 +156,11 @@ fn summary_line(status: &ClusterStatus) -> String {
     line
 }
 
+/// Whether a drive that is up is full or nearly full.
+pub(super) fn lacks_space(status: &ClusterStatus) -> bool {
+    !space_problems(status).is_empty()
+}
+
 /// Returns a problem for each threshold that some drives have reached.
 fn space_problems(status: &ClusterStatus) -> Vec<Problem> {
     let problem = |drive: &DriveStatus| match drive.fullness {

@@ -17,7 +17,7 @@ use crate::{
     cluster::{self, list_drives, name_cell},
     erasure,
     output::Outcome,
-    recover,
+    reclaimable, recover,
     table::Table,
     target::Target,
 };
@@ -169,7 +169,7 @@ fn parse_hold_seconds(text: &str) -> Result<u64, &'static str> {
 
 pub fn run(verb: ClusterVerb, target: &Target) -> Outcome {
     Ok(match verb {
-        ClusterVerb::Status => rendered(&call::<GetClusterStatus>(target, &[], &[])?, cluster::render_status),
+        ClusterVerb::Status => status(target)?,
         ClusterVerb::Token => rendered(&call::<CreateToken>(target, &[], &[])?, cluster::render_token),
         ClusterVerb::Pg { id } => {
             rendered(&call::<GetPg>(target, &[&id.to_string()], &[])?, cluster::render_pg)
@@ -362,4 +362,13 @@ pub fn render_upgrade(status: &UpgradeStatus) -> String {
     }
     let hold = if status.is_held { "; ON HOLD" } else { "" };
     format!("protocol version {active_version} is active; {phase}{hold}\n{}", table.to_text())
+}
+
+/// Shows the status of the cluster, and the space that history holds if a drive lacks space.
+fn status(target: &Target) -> Outcome {
+    let status = call::<GetClusterStatus>(target, &[], &[])?;
+    let usage = cluster::lacks_space(&status).then(|| call::<GetUsage>(target, &[], &[]).ok()).flatten();
+    let history = usage.and_then(|usage| reclaimable::history_problem(&usage.buckets));
+    let warning = history.map(|problem| problem.to_string()).unwrap_or_default();
+    Ok(rendered(&status, |status| cluster::render_status(status) + &warning))
 }

@@ -15,7 +15,7 @@ use crate::{
     info, inspect, jobs, ledger, manual, migrate,
     output::{Outcome, Report},
     profile, rebuild_index, replace_volume, scrub,
-    services::{self, ServiceCommand, kms, remote, site, tier},
+    services::{self, ServiceCommand, history, kms, remote, site, snapshot, tier},
     status,
     target::Target,
     top, undo,
@@ -44,8 +44,13 @@ pub enum Task {
     /// List buckets, and manage their storage and background work
     #[command(subcommand)]
     Bucket(bucket::BucketVerb),
-    /// Roll a versioned bucket back to an earlier time
+    /// Roll a bucket back to an earlier time or to a snapshot
     Undo(OnS3<undo::UndoArgs>),
+    /// Manage the read-only snapshots of buckets, and their schedules
+    #[command(after_help = snapshot::NOTES)]
+    Snapshot(ServiceCommand<snapshot::SnapshotVerb>),
+    /// Manage undelete windows, and the history of overwritten and deleted objects
+    History(ServiceCommand<history::HistoryVerb>),
     /// Copy buckets from MinIO or any other S3 store, and verify them; from MinIO also users, keys,
     /// groups and policies
     Migrate(OnS3<migrate::MigrateArgs>),
@@ -181,6 +186,12 @@ impl Task {
             Self::Apply(it) => it.run_with_format(|(), target, format| apply::run(target, format)),
             Self::Bucket(verb) => verb.run(),
             Self::Undo(it) => it.run_with_format(undo::run),
+            Self::Snapshot(it) => {
+                services::run_with_context(it, |verb, api, _, format| snapshot::run(verb, api, format))
+            }
+            Self::History(it) => {
+                services::run_with_context(it, |verb, api, target, _| history::run(verb, api, target))
+            }
             Self::Migrate(it) => it.run_with_format(migrate::run),
             Self::Backup(args) => args.run(),
             Self::Restore(it) => it.run(backup::repository::restore),

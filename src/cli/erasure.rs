@@ -114,21 +114,26 @@ pub fn render_compaction(status: &BucketErasureStatus) -> String {
     format!("bucket {bucket} {state}{hint}")
 }
 
+/// Renders the damaged objects that are history, or the others. It is empty if there are none.
+fn damage_table(title: &'static str, damage: &Damage, is_history: bool) -> String {
+    let mut table = Table::new(title, &["bucket", "key", "version"]);
+    for object in damage.objects.iter().filter(|object| object.is_history == is_history) {
+        table.push(vec![json!(object.bucket), json!(object.key), json!(object.version_id)]);
+    }
+    if table.is_empty() { String::new() } else { table.to_text() }
+}
+
 /// Renders the output of `stria cluster damage`.
 #[must_use]
 pub fn render_damage(damage: &Damage) -> String {
     let mut text = match damage.unreadable_bodies {
         0 => "no unreadable erasure-coded objects were found\n".to_owned(),
         count => {
-            let mut table = Table::new("objects", &["bucket", "key", "version"]);
-            damage
-                .objects
-                .iter()
-                .for_each(|it| table.push(vec![json!(it.bucket), json!(it.key), json!(it.version_id)]));
+            let tables = damage_table("objects", damage, false)
+                + &damage_table("overwritten or deleted objects in the history", damage, true);
             let hint = "hint: bring back their drives, or restore the objects from elsewhere";
             format!(
-                "{}{} too few readable fragments\n{hint}\n",
-                table.to_text(),
+                "{tables}{} too few readable fragments\n{hint}\n",
                 counted(count, "object or part has", "objects or parts have")
             )
         }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use stria_base::{DataId, counted};
 use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::{
+    codec,
     keys::{self, RowKind},
     pack_audit::PackAudit,
 };
@@ -99,6 +100,10 @@ pub struct Findings {
     pub report: ReplayReport,
     /// How many rows of each kind were found: objects, versions, uploads, parts.
     pub rows: [u64; 4],
+    /// Number of objects, versions and delete markers that only windows and snapshots have.
+    pub history_rows: u64,
+    /// Number of those that have no body, because it was corrupt when they were replaced.
+    pub lost_history_rows: u64,
     /// Number of erasure-coded bodies. Their fragments are verified on the drives that hold them.
     pub layouts: u64,
     /// Number of fragments on this drive. Each also counts as a body.
@@ -142,6 +147,8 @@ impl Findings {
             "versions": versions,
             "uploads": uploads,
             "parts": parts,
+            "history_objects": self.history_rows,
+            "lost_history_objects": self.lost_history_rows,
             "verified_bodies": self.bodies,
             "verified_bytes": self.bytes,
             "repaired": self.repaired,
@@ -401,6 +408,11 @@ fn collect(
             Some(RowKind::Version) => findings.rows[1] += 1,
             Some(RowKind::Upload) => findings.rows[2] += 1,
             Some(RowKind::Part) => findings.rows[3] += 1,
+            Some(RowKind::ObjectHistory | RowKind::VersionHistory) => {
+                let removal = codec::decode(row.meta).and_then(|meta| meta.lifetime().removal);
+                findings.history_rows += 1;
+                findings.lost_history_rows += u64::from(removal.is_some_and(|it| it.is_lost));
+            }
             Some(RowKind::Layout) => findings.layouts += 1,
             Some(RowKind::Fragment) => findings.fragments += 1,
             Some(RowKind::Job) => findings.jobs += 1,
@@ -513,6 +525,13 @@ pub fn lines(found: &Findings) -> Vec<String> {
         ),
         format!("bodies          {} read and verified, {}", found.bodies, size(found.bytes)),
     ]);
+    if found.history_rows > 0 {
+        let lost = match found.lost_history_rows {
+            0 => String::new(),
+            count => format!(", {count} without a body, which was corrupt before it was replaced"),
+        };
+        lines.push(format!("history         {}{lost}", counted(found.history_rows, "object", "objects")));
+    }
     if found.layouts + found.fragments > 0 {
         lines.push(format!(
             "erasure coding  {}, {}",

@@ -414,10 +414,9 @@ async fn key_rows(
         let mut uploads = Vec::new();
         pg.each(|found, row| {
             let upload = keys::upload_parts_of(bucket, found).filter(|(of, _)| of == key).map(|(_, id)| id);
-            let is_it = keys::object_key(bucket, found).is_some_and(|of| of == key)
-                || keys::version_of(bucket, found).is_some_and(|(of, _)| of == key)
+            let is_it = keys::object_of(found).is_some_and(|(owner, of)| owner == bucket && *of == *key)
                 || keys::tombstone_of(bucket, found).is_some_and(|(of, _)| of == key);
-            if is_it || upload.is_some() {
+            if is_it {
                 let parts = codec::decode(row.meta).and_then(|meta| meta.parts);
                 uploads.extend(upload.or(parts.map(|parts| parts.id)));
                 push_places(&mut table, &name_of(found, buckets), pg.pg.0, row);
@@ -452,6 +451,7 @@ fn push_places(table: &mut Table, name: &str, pg: u16, row: RowView<'_>) {
             let meta = codec::decode(row.meta);
             let kind = match &meta {
                 Some(meta) if meta.is_delete_marker => "delete marker",
+                Some(meta) if meta.lifetime().removal.is_some_and(|it| it.is_lost) => "lost",
                 Some(meta) if meta.pointer().is_some() => "in a cold tier",
                 Some(meta) if meta.parts.is_some() => "in its parts",
                 Some(meta) if meta.version.is_some() && meta.size > 0 => "in its version",

@@ -293,6 +293,16 @@ pub fn name_of(key: &[u8], buckets: &BTreeMap<u64, String>) -> String {
             Some((key, id)) => format!("{of}/{} version {:032x}", text(&key), id.0),
             None => of,
         },
+        RowKind::ObjectHistory | RowKind::VersionHistory => match keys::object_of(key) {
+            Some((_, object)) => {
+                let removal = key.last_chunk().copied().map_or(0, u64::from_be_bytes);
+                let name = if kind == RowKind::ObjectHistory { "object" } else { "version" };
+                format!("{of}/{} history of the {name} removed at HLC {removal}", text(&object))
+            }
+            None => of,
+        },
+        RowKind::Cut if bucket == keys::RESERVED_BUCKET => "snapshot cut of all buckets".to_owned(),
+        RowKind::Cut => format!("{of}: snapshot cut"),
         RowKind::Part => match keys::part_of(bucket, key) {
             Some((id, number)) => format!("{of}: part {number} of upload {:032x}", id.0),
             None => of,

@@ -1,6 +1,10 @@
 //! The result of a command, and how it is printed.
 
-use std::{io::Write, process::ExitCode};
+use std::{
+    io::Write,
+    process::ExitCode,
+    time::{Duration, SystemTime},
+};
 
 use clap::Args;
 use serde::Serialize;
@@ -74,6 +78,11 @@ impl Format {
             show(text);
         }
     }
+}
+
+/// Formats seconds since 1970 as in RFC 3339.
+pub fn print_time(unix_s: u64) -> String {
+    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(unix_s)).to_string()
 }
 
 /// Prints a paragraph. Ignores a closed standard output, as in `stria tools info | head`.

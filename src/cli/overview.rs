@@ -20,7 +20,9 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
         "Data",
         &[
             ("bucket", "List buckets, and manage their storage and background work"),
-            ("undo", "Roll a versioned bucket back to an earlier time"),
+            ("undo", "Roll a bucket back to an earlier time or to a snapshot"),
+            ("snapshot", "Take, compare and schedule snapshots of buckets"),
+            ("history", "Set undelete windows, and show or purge what they keep"),
             ("migrate", "Copy buckets and users from MinIO or another S3 store"),
             ("backup", "Add, verify and prune backups"),
             ("restore", "Restore a store, a bucket or objects from a backup"),

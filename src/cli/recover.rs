@@ -249,7 +249,10 @@ fn render_coded_losses(report: &RecoveryReport) -> String {
         text += "erasure-coded objects that had all their fragments survive the loss of this many drives\n";
     }
     if let Some(damage) = report.damage.as_ref().filter(|damage| damage.unreadable_bodies > 0) {
-        let keys = damage.objects.iter().map(|object| format!("{}/{}", object.bucket, object.key));
+        let keys = damage.objects.iter().map(|object| {
+            let remark = if object.is_history { " (history)" } else { "" };
+            format!("{}/{}{remark}", object.bucket, object.key)
+        });
         let _ = writeln!(
             text,
             "{} known to be LOST: {}",

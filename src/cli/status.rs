@@ -60,7 +60,7 @@ struct StoreStatus {
     buckets: Option<usize>,
     objects: Option<u64>,
     stored_bytes: Option<u64>,
-    /// The lines about noncurrent versions and uploads. `stria bucket list` has them as JSON.
+    /// The lines about noncurrent versions, history and uploads. `stria bucket list` has their JSON.
     #[serde(skip)]
     reclaimable: String,
     /// Without the status of the cluster, these are the drives of this host.
@@ -134,6 +134,8 @@ pub(super) fn run(target: &Target) -> Outcome {
     // Only primaries count objects.
     let buckets = usage.as_ref().filter(|_| !is_broken_pair).map(|usage| &usage.buckets);
     problems.extend(buckets.and_then(|all| reclaimable::upload_problem(all)));
+    let lacks_space = lacks_space(&health, cluster.as_ref());
+    problems.extend(buckets.filter(|_| lacks_space).and_then(|all| reclaimable::history_problem(all)));
     // The free space of a cluster's volumes says little without its redundancy.
     let free_bytes = usage
         .as_ref()
@@ -156,6 +158,14 @@ pub(super) fn run(target: &Target) -> Outcome {
     };
     Ok(Report::new(render(&status, cluster.as_ref(), &drives), &status)
         .with_problem(!status.problems.is_empty()))
+}
+
+/// Whether the status reports a drive as full or nearly full.
+fn lacks_space(health: &Health, cluster: Option<&ClusterStatus>) -> bool {
+    match cluster {
+        Some(cluster) => cluster::lacks_space(cluster),
+        None => health.details.as_ref().is_some_and(|it| !it.cores_with_full_volume.is_empty()),
+    }
 }
 
 /// Counts the drives that are up. The cluster map lags, and cannot change without a quorum, so a
@@ -494,7 +504,7 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
         (
             is_alone && !it.cores_with_full_volume.is_empty(),
             "the drive is full",
-            "free space on it, which snapshots may hold, or delete objects and their versions; to enlarge it, see docs/how-to/grow.md",
+            "free space on it, which snapshots of its file system may hold, or delete objects and their versions; to enlarge it, see docs/how-to/grow.md",
         ),
         (
             !it.cores_with_full_index.is_empty(),

@@ -30,6 +30,12 @@ impl Table {
         self.rows.push(row);
     }
 
+    /// Removes the last `count` columns.
+    pub fn drop_last_columns(&mut self, count: usize) {
+        self.columns = &self.columns[..self.columns.len() - count];
+        self.rows.iter_mut().for_each(|row| row.truncate(self.columns.len()));
+    }
+
     /// The number of rows.
     #[must_use]
     pub fn len(&self) -> usize {

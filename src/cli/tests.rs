@@ -68,10 +68,14 @@ fn commands_use_the_same_verbs() {
         let synonyms = ["create", "put", "new", "set", "delete", "rm", "ls", "status", "get", "info"];
         words.rsplit_once(' ').is_some_and(|(noun, verb)| noun != "bench" && synonyms.contains(&verb))
     };
-    // These change a value, or describe a single thing.
+    // These change a value, or describe a single thing. Snapshots have the verbs of other storage
+    // systems, and accept ours as aliases.
     assert_eq!(
         Vec::from_iter(commands().into_iter().map(|(words, _)| words).filter(has_synonym)),
         [
+            "snapshot create",
+            "snapshot delete",
+            "history status",
             "quota set",
             "drive record get",
             "drive record set",
@@ -101,6 +105,9 @@ fn alternative_spellings_are_accepted() {
         "user --json --data directory list",
         "ledger verify --vkey key --proof file",
         "bucket changes follow bucket",
+        "snapshot add bucket name",
+        "snapshot remove bucket name",
+        "history list",
         "scrub --shallow --maintenance-share 5",
         "cluster nodes --cores 1",
         "cluster plan add-node --node-weight 2",

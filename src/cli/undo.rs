@@ -1,8 +1,10 @@
-//! `stria undo`: rolls a versioned bucket back to the state that it had at a time.
+//! `stria undo`: rolls a bucket back to the state that it had at a time or in a snapshot.
 //!
-//! It only adds versions and delete markers, so it can itself be undone. It keeps no state. The
-//! server plans the steps, and adds no version to a key that has its old content already, so an
-//! interrupted run is resumed by running it again.
+//! Its steps are ordinary writes and deletions. Versioning or an undelete window keeps what they
+//! replace, and a bucket with neither gets a snapshot first, so a rollback can itself be undone.
+//!
+//! The command keeps no state. The server plans the steps, and writes nothing to a key that has its
+//! old content already, so an interrupted run is resumed by running it again.
 
 #![expect(clippy::disallowed_types, reason = "a command has its own threads")]
 
@@ -15,18 +17,23 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use clap::Args;
+use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use stria_api::{
-    routes::{Call, PlanUndo, RevertObject},
-    tiers::{Reversion, UndoPlan, UndoStep},
+    client::ApiClient,
+    routes::{Call, CreateSnapshot, DeleteSnapshot, PlanUndo, RevertObject},
+    snapshots::{Reversion, UndoPlan, UndoStep},
 };
-use stria_base::date::{parse_http, parse_iso};
-use stria_client::{REQUEST_TIMEOUT, RequestError, listing::Bucket, retry::Transient};
+use stria_base::{
+    counted,
+    date::{parse_http, parse_iso},
+};
+use stria_client::{REQUEST_TIMEOUT, Request, RequestError, listing::Bucket, retry::Transient};
 
 use crate::{
-    output::{Format, Outcome, Report, show},
+    output::{Format, Outcome, Report, print_time, show},
+    services::with_hint,
     target::Target,
 };
 
@@ -38,19 +45,29 @@ const OUTAGE_KEYS: u64 = 10;
 /// The lowest rate at which the server is expected to copy an object.
 const COPY_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-const VERSIONING_HINT: &str = "\nhint: attach a policy that allows s3:GetBucketVersioning, such as readwrite";
-
-const NOTES: &str = "It only adds versions and delete markers, so it can itself be undone. Run it again to resume it.\n\
+const NOTES: &str = "--to needs an undelete window or versioning. A rollback in place can itself be undone. Run it again to resume it.\n\
     Exit codes: 0 complete; 1 failed; 3 some keys were not rolled back, or their state at that time is uncertain.";
 
 #[derive(Args)]
-#[command(after_help = NOTES)]
+#[command(after_help = NOTES, group = ArgGroup::new("state").args(["to", "snapshot"]).required(true))]
 pub struct UndoArgs {
-    /// Name of a bucket whose versioning is enabled
+    /// Name of the bucket
     bucket: String,
     /// The time, such as 2026-03-01T12:00:00Z, or how long ago it was, such as 90m
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    to: u64,
+    to: Option<u64>,
+    /// Roll back to this snapshot instead
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    snapshot: Option<String>,
+    /// Copy the objects into this existing bucket, and delete nothing
+    #[arg(long, value_name = "BUCKET", value_parser = NonEmptyStringValueParser::new())]
+    into: Option<String>,
+    /// Restore objects even if more callers may then read them than could at that time
+    #[arg(long)]
+    allow_wider_access: bool,
+    /// Do not first take a snapshot of a bucket that has neither an undelete window nor versioning
+    #[arg(long, conflicts_with = "into")]
+    no_snapshot: bool,
     /// Roll back only the keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
@@ -62,11 +79,17 @@ pub struct UndoArgs {
 /// The numbers of keys.
 #[derive(Default, Serialize)]
 struct UndoReport {
-    /// The time, in RFC 3339.
-    to: String,
+    /// The time, in RFC 3339, unless a snapshot is restored.
+    to: Option<String>,
+    /// The name of that snapshot.
+    snapshot: Option<String>,
+    /// The name of the snapshot that this run has taken first, if it has.
+    snapshot_before: Option<String>,
     /// Keys that got their old content back.
     restored: u64,
-    /// Keys that got a delete marker, because they did not exist then.
+    /// Keys whose object lacks the grants that the ACL of the old one has.
+    withheld_grants: u64,
+    /// Keys that were deleted, because they did not exist then.
     deleted: u64,
     unchanged: u64,
     failed: u64,
@@ -88,10 +111,6 @@ fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs())
 }
 
-fn print_time(unix_s: u64) -> String {
-    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(unix_s)).to_string()
-}
-
 /// Returns seconds since 1970. A bare number is refused, because it could be either form.
 fn parse_time(text: &str) -> Result<u64, &'static str> {
     let ago = || now_s().checked_sub(humantime::parse_duration(text).ok()?.as_secs());
@@ -99,54 +118,154 @@ fn parse_time(text: &str) -> Result<u64, &'static str> {
     time.ok_or("use a time in the past with its zone, such as 2026-03-01T12:00:00Z, or an age such as 90m")
 }
 
-pub fn run(args: UndoArgs, target: &Target, format: Format) -> Outcome {
-    let server = target.s3(CONCURRENCY + 1)?;
-    let bucket = Bucket { store: &server, name: &args.bucket, is_versioned: true, owner: None };
-    let unreadable = |error: RequestError| {
-        let is_denied = error.is("AccessDenied");
-        let hint = if is_denied { VERSIONING_HINT } else { "" };
-        format!("cannot read the versioning of {}: {error}{hint}", args.bucket)
-    };
-    let versioning = server.fetch(&bucket.request("GET", "versioning")).map_err(unreadable)?;
-    if versioning.xml().map_err(unreadable)?.text_of("Status") != Some("Enabled") {
-        return Err(
-            format!("the versioning of {} is not enabled, so nothing can be undone", args.bucket).into()
-        );
+impl UndoArgs {
+    /// Adds the parameters that the plan and its steps share.
+    fn qualify(&self, request: Request) -> Request {
+        request
+            .query_if("to", self.to.map(|to| to.to_string()).as_deref())
+            .query_if("snapshot", self.snapshot.as_deref())
+            .query_if("into", self.into.as_deref())
+            .query_if("allow-wider-access", self.allow_wider_access.then_some("true"))
     }
-    let date = versioning.headers.get("date").and_then(|date| parse_http(date.as_bytes()));
-    let started_s = date.unwrap_or_else(now_s);
-    if !args.dry_run {
-        eprintln!(
-            "Rolling back to {}. If this is interrupted, run it again with that time.",
-            print_time(args.to)
-        );
-        // The new versions must be in a later second, so that a rollback to `started_s` omits them.
-        std::thread::sleep(Duration::from_secs(1));
+
+    fn plan_request(&self) -> Request {
+        self.qualify(PlanUndo::request(&[&self.bucket])).query("prefix", &self.prefix)
     }
-    let report = undo(bucket, &args, args.dry_run && !format.json).map_err(|error| {
-        format!("{error}\nhint: to resume, run the command again with --to {}", print_time(args.to))
-    })?;
-    let UndoReport { to, restored, deleted, unchanged, failed, uncertain, .. } = &report;
-    let verb = if args.dry_run { "Would roll" } else { "Rolled" };
-    let mut text = format!(
-        "{verb} back to {to}: {restored} restored, {deleted} deleted, {unchanged} unchanged, {failed} failed"
-    );
-    if *uncertain > 0 {
-        text += &format!(", {uncertain} uncertain");
+
+    /// Names the state that is restored.
+    fn state(&self) -> String {
+        self.to.map_or_else(
+            || format!("the snapshot {}", self.snapshot.as_deref().unwrap_or_default()),
+            print_time,
+        )
     }
-    if !args.dry_run && restored + deleted > 0 {
-        text += &format!("\nTo undo that, run the command with --to {}", print_time(started_s));
+
+    /// Says how to resume. An age would mean another time in the next run.
+    fn resumption(&self) -> String {
+        let time = self.to.map(|to| format!(" with --to {}", print_time(to)));
+        format!("run the command again{}", time.unwrap_or_default())
     }
-    Ok(Report::new(text, &report).with_problem(failed + uncertain > 0))
 }
 
-/// Hands each step of the server's plan to a worker. Stops at an outage.
-fn undo(bucket: Bucket<'_>, args: &UndoArgs, lists_changes: bool) -> Result<UndoReport, RequestError> {
+pub fn run(args: UndoArgs, target: &Target, format: Format) -> Outcome {
+    if args.into.as_ref() == Some(&args.bucket) {
+        return Err("--into names the same bucket\nhint: omit it to roll the bucket back in place".into());
+    }
+    let client = target.client(CONCURRENCY + 1)?;
+    let response = client.server.fetch(&args.plan_request());
+    let response = response.map_err(|error| explain_refusal(&client, &args, error))?;
+    let plan: UndoPlan = response.parse()?;
+    let date = response.headers.get("date").and_then(|date| parse_http(date.as_bytes()));
+    let started_s = date.unwrap_or_else(now_s);
+    // The arguments of `stria undo` that take this run back.
+    let mut reversal = plan.is_reversible.then(|| format!("--to {}", print_time(started_s)));
+    let mut snapshot_before = None;
+    if !args.dry_run && (!plan.steps.is_empty() || plan.next.is_some()) {
+        if !plan.is_reversible && args.into.is_none() && !args.no_snapshot {
+            let name = take_snapshot(&client, &args.bucket, started_s)?;
+            reversal = Some(format!("--snapshot {name}"));
+            snapshot_before = Some(name);
+        }
+        eprintln!("Restoring the state of {}. If this is interrupted, {}.", args.state(), args.resumption());
+        // The new objects must be in a later second, so that a rollback to `started_s` omits them.
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    let name = args.into.as_ref().unwrap_or(&args.bucket);
+    let destination = Bucket { store: &client.server, name, is_versioned: false, owner: None };
+    let report = undo(destination, &args, plan, args.dry_run && !format.json)
+        .map_err(|error| format!("{error}\nhint: to resume, {}", args.resumption()))?;
+    // A run that has changed nothing needs no snapshot. If it remains, the report names it.
+    if let Some(name) =
+        snapshot_before.as_ref().filter(|_| report.restored + report.deleted + report.failed == 0)
+        && client.call::<DeleteSnapshot>(&[&args.bucket, name]).is_ok()
+    {
+        eprintln!("Nothing has changed, so that snapshot is deleted again.");
+        snapshot_before = None;
+    }
+    let report = UndoReport { snapshot_before, ..report };
+    let text = summarize(&args, &report, reversal.as_deref());
+    Ok(Report::new(text, &report).with_problem(report.failed + report.uncertain > 0))
+}
+
+/// Adds the remedy to the error of the first page of the plan.
+fn explain_refusal(client: &ApiClient, args: &UndoArgs, error: RequestError) -> Box<dyn std::error::Error> {
+    let is_missing = |name: &&String| {
+        matches!(client.server.fetch_optional(&Request::new("HEAD", &format!("/{name}"))), Ok(None))
+    };
+    match args.into.as_ref().filter(|_| error.is("NoSuchBucket")).filter(is_missing) {
+        Some(name) => {
+            format!("there is no bucket {name}\nhint: create it, for example with `aws s3 mb s3://{name}`")
+                .into()
+        }
+        None if error.is("InvalidBucketState") && error.to_string().contains("undelete window") => {
+            let hint = "hint: restore a snapshot with --snapshot, or a backup with `stria restore`";
+            format!("{}\n{hint}", client.explain(error)).into()
+        }
+        None => with_hint(client.explain(error).into()),
+    }
+}
+
+/// Takes a snapshot of a bucket that would not keep what the rollback replaces. Returns its name.
+fn take_snapshot(client: &ApiClient, bucket: &str, now_s: u64) -> Result<String, String> {
+    let time = print_time(now_s).replace(['-', ':', 'Z'], "").replace('T', "-");
+    let name = format!("before-undo-{time}");
+    client.call::<CreateSnapshot>(&[bucket, &name]).map_err(|error| {
+        format!(
+            "cannot take a snapshot of {bucket}, without which this rollback could not be undone: {error}\n\
+             hint: nothing was changed; pass --no-snapshot to roll back without one"
+        )
+    })?;
+    eprintln!("Took the snapshot {name}, so that this rollback can be undone.");
+    Ok(name)
+}
+
+fn summarize(args: &UndoArgs, report: &UndoReport, reversal: Option<&str>) -> String {
+    let UndoReport { restored, deleted, unchanged, failed, uncertain, withheld_grants, .. } = *report;
+    let (bucket, state) = (&args.bucket, args.state());
+    let action = match (&args.into, args.dry_run) {
+        (None, false) => format!("Rolled back to {state}"),
+        (None, true) => format!("Would roll back to {state}"),
+        (Some(into), false) => format!("Copied {bucket} as of {state} into {into}"),
+        (Some(into), true) => format!("Would copy {bucket} as of {state} into {into}"),
+    };
+    let mut text =
+        format!("{action}: {restored} restored, {deleted} deleted, {unchanged} unchanged, {failed} failed");
+    if uncertain > 0 {
+        text += &format!(", {uncertain} uncertain");
+    }
+    if withheld_grants > 0 {
+        text += &format!(
+            "\nThe ACL grants of {} are withheld, because they may have been added later.\n\
+             hint: to restore them too, run the command with --allow-wider-access",
+            counted(withheld_grants, "object", "objects")
+        );
+    }
+    if let Some(reversal) = reversal.filter(|_| !args.dry_run && restored + deleted > 0) {
+        let destination = args.into.as_ref().unwrap_or(bucket);
+        let prefix = match args.prefix.as_str() {
+            "" => String::new(),
+            prefix => format!(" --prefix '{}'", prefix.replace('\'', r"'\''")),
+        };
+        text += &format!("\nTo undo that: stria undo {destination} {reversal}{prefix}");
+    }
+    if let Some(name) = &report.snapshot_before {
+        text += &format!("\nOnce you no longer need that snapshot: stria snapshot delete {bucket} {name}");
+    }
+    text
+}
+
+/// Hands each step of the server's plan to a worker, from `first_page` on. Stops at an outage.
+fn undo(
+    destination: Bucket<'_>,
+    args: &UndoArgs,
+    first_page: UndoPlan,
+    lists_changes: bool,
+) -> Result<UndoReport, RequestError> {
     let style = ProgressStyle::with_template("{spinner} {human_pos} keys ({elapsed})").expect("it is valid");
     let is_shown = std::io::stderr().is_terminal() && !lists_changes;
     let progress =
         if is_shown { ProgressBar::new_spinner().with_style(style) } else { ProgressBar::hidden() };
-    let rollback = Rollback { bucket, args, lists_changes, progress, tally: Mutex::default() };
+    let rollback = Rollback { destination, args, lists_changes, progress, tally: Mutex::default() };
     let (sender, receiver) = sync_channel::<UndoStep>(CONCURRENCY);
     let receiver = Mutex::new(receiver);
     let next = || receiver.lock().expect("no worker panics").recv().ok();
@@ -161,17 +280,17 @@ fn undo(bucket: Bucket<'_>, args: &UndoArgs, lists_changes: bool) -> Result<Undo
     };
     let planned = std::thread::scope(|scope| {
         (0..CONCURRENCY).for_each(|_| drop(scope.spawn(work)));
-        rollback.send_steps(sender)
+        rollback.send_steps(first_page, sender)
     });
     rollback.progress.finish_and_clear();
     let Tally { report, outage, .. } = rollback.tally.into_inner().expect("no worker panics");
     outage.map_or(planned, Err)?;
-    Ok(UndoReport { to: print_time(args.to), ..report })
+    Ok(UndoReport { to: args.to.map(print_time), snapshot: args.snapshot.clone(), ..report })
 }
 
 /// The state that the threads of a rollback share.
 struct Rollback<'a> {
-    bucket: Bucket<'a>,
+    destination: Bucket<'a>,
     args: &'a UndoArgs,
     lists_changes: bool,
     progress: ProgressBar,
@@ -188,41 +307,36 @@ impl Rollback<'_> {
     }
 
     /// Reads the plan page by page. The workers end when `sender` is dropped.
-    fn send_steps(&self, sender: SyncSender<UndoStep>) -> Result<(), RequestError> {
-        let request = PlanUndo::request(&[self.bucket.name])
-            .query("to", &self.args.to.to_string())
-            .query("prefix", &self.args.prefix);
-        let mut after = None::<String>;
+    fn send_steps(&self, mut plan: UndoPlan, sender: SyncSender<UndoStep>) -> Result<(), RequestError> {
         loop {
-            let page = request.clone().query_if("after", after.as_deref());
-            let plan: UndoPlan = self.bucket.store.fetch(&page)?.parse()?;
             self.tally().report.unchanged += plan.unchanged;
             self.progress.inc(plan.unchanged);
             for step in plan.steps {
                 sender.send(step).expect("the receiver outlives the workers");
             }
-            after = plan.next;
-            if after.is_none() || self.is_stopped() {
-                return Ok(());
-            }
+            let Some(after) = plan.next.filter(|_| !self.is_stopped()) else { return Ok(()) };
+            plan = self.destination.store.fetch(&self.args.plan_request().query("after", &after))?.parse()?;
         }
     }
 
     fn carry_out(&self, step: &UndoStep) -> Result<Change, RequestError> {
-        let server = self.bucket.store;
+        let server = self.destination.store;
         match &step.version_id {
             Some(version_id) => {
-                let mut request = RevertObject::request(&[self.bucket.name, &step.key])
+                let mut request = self
+                    .args
+                    .qualify(RevertObject::request(&[&self.args.bucket, &step.key]))
                     .query("versionId", version_id)
                     .query("dry-run", &self.args.dry_run.to_string());
                 request.timeout =
                     REQUEST_TIMEOUT + Duration::from_secs(step.size / COPY_BYTES_PER_SECOND_MIN);
                 let reverted: Reversion = server.fetch(&request)?.parse()?;
+                self.tally().report.withheld_grants += u64::from(reverted.has_withheld_grants);
                 Ok(if reverted.is_changed { Change::Restore } else { Change::None })
             }
             None if !step.deletes => Ok(Change::None),
             None if self.args.dry_run => Ok(Change::Delete),
-            None => server.fetch(&self.bucket.key_request("DELETE", &step.key)).map(|_| Change::Delete),
+            None => server.fetch(&self.destination.key_request("DELETE", &step.key)).map(|_| Change::Delete),
         }
     }
 

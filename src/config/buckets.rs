@@ -1,8 +1,12 @@
-//! The option `create-bucket`: buckets that the server creates at its start.
+//! The options `create-bucket` and `default-undelete-window`: the buckets that the server creates
+//! at its start, and the window that new buckets get.
 
 use serde_json::json;
 
-use super::resolve::{ConfigError, Reader};
+use super::{
+    WINDOW_RULE, parse_window,
+    resolve::{ConfigError, Reader},
+};
 
 /// A setting that a declared bucket starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +62,11 @@ pub fn public_policy(bucket: &str, features: &[BucketFeature]) -> Option<String>
         .map(|(actions, arn)| json!({ "Effect": "Allow", "Principal": "*", "Action": actions, "Resource": arn }))
         .collect();
     (!statements.is_empty()).then(|| json!({ "Version": "2012-10-17", "Statement": statements }).to_string())
+}
+
+/// Returns the undelete window of new buckets in seconds, if the option is given.
+pub(super) fn default_window(read: &Reader<'_>) -> Result<Option<u64>, ConfigError> {
+    super::services::parsed(read, "default-undelete-window", parse_window, WINDOW_RULE)
 }
 
 /// Parses values of the form `NAME[:FEATURE]...`.

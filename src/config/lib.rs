@@ -46,7 +46,7 @@ pub use services::ServicesConfig;
 use stria_base::{Credentials, Secret, units::print_size};
 use stria_iam::Network;
 pub use telemetry::{AuditLog, Format, Rotation, TelemetryConfig, TraceConfig};
-pub use values::{parse_duration, parse_size, print_duration};
+pub use values::{WINDOW_RULE, parse_duration, parse_size, parse_window, print_duration};
 
 /// Determines when an acknowledged write is durable (option `sync`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

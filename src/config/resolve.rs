@@ -16,6 +16,7 @@ use super::{
     Config, FlushMethod, IoBackend, LogLevel, Sync, drives,
     environment::{self, Environment},
     file, identity, machine, minio,
+    setup::Setup,
     table::{HEADINGS, Kind, OPTIONS, OptionRow, env_names},
     telemetry,
     values::{parse_bool, parse_duration, parse_size, print_duration},
@@ -234,7 +235,9 @@ fn resolve_selected(
     notes.extend(minio::read(&mut values, flags, env)?);
     notes.extend(super::variables::read(&mut values, env)?);
     setup.remote.extend(minio::webhooks(env));
-    Ok(Config { identities, setup, notes, file_with_secrets, ..build(&values)? })
+    let config = build(&values)?;
+    setup.default_window_s = config.setup.default_window_s;
+    Ok(Config { identities, setup, notes, file_with_secrets, ..config })
 }
 
 /// Replaces a host id of the form `pod:NAME-N` by `N + 1`. Kubernetes numbers the pods of a
@@ -461,7 +464,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         oidc_networks: networks(&read, "oidc-networks")?,
         region: host_name(&read, "region")?.pop().expect("it has a default"),
         cors_origins: read.many("cors-origins"),
-        setup: Default::default(),
+        setup: Setup { default_window_s: super::buckets::default_window(&read)?, ..Setup::default() },
         logins: super::logins::read(&read)?,
         buckets_closed: read.choice("bucket-defaults")? != Some(1),
         declared_buckets: super::buckets::read(&read)?,

@@ -61,7 +61,8 @@ pub(super) fn read(read: &Reader<'_>) -> Result<ServicesConfig, ConfigError> {
     })
 }
 
-fn parsed<T>(
+/// Parses an option if it is given. `wanted` describes the valid values.
+pub(super) fn parsed<T>(
     read: &Reader<'_>,
     name: &'static str,
     parse: impl Fn(&str) -> Option<T>,

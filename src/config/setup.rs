@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, de::Error};
 use stria_base::{Credentials, Secret};
 use stria_iam::Policy;
 
-use super::{BucketFeature, Config, parse_duration, parse_size};
+use super::{BucketFeature, Config, WINDOW_RULE, parse_duration, parse_size, parse_window};
 
 /// The names of the tables.
 pub(super) const TABLES: [&str; 5] = ["bucket", "policy", "user", "key", "remote"];
@@ -43,6 +43,9 @@ pub struct Setup {
     pub key: Vec<DeclaredKey>,
     /// The `[[remote]]` tables.
     pub remote: Vec<DeclaredRemote>,
+    /// The option `default-undelete-window` in seconds, which is 0 for `off`.
+    #[serde(skip)]
+    pub default_window_s: Option<u64>,
     /// The function with which a server applies them. The command line provides it, because it has
     /// the clients of the APIs.
     #[serde(skip)]
@@ -92,6 +95,35 @@ pub struct DeclaredBucket {
     pub lifecycle: Option<Vec<DeclaredLifecycleRule>>,
     /// The notification rules.
     pub notification: Option<Vec<DeclaredNotification>>,
+    /// The length of the undelete window in seconds; 0 turns it off.
+    #[serde(default, deserialize_with = "window")]
+    pub undelete_window: Option<u64>,
+    /// The effect of a full store on that window.
+    pub when_full: Option<WhenFull>,
+    /// The snapshot schedule.
+    pub snapshots: Option<DeclaredSchedule>,
+}
+
+/// The response of a full store to a write that needs history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WhenFull {
+    /// It refuses the write.
+    Refuse,
+    /// It drops the oldest history that no snapshot needs.
+    Evict,
+}
+
+/// The number of scheduled snapshots that a bucket keeps of each period. With 0, none is taken.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DeclaredSchedule {
+    /// The number of hourly snapshots.
+    pub hourly: u16,
+    /// The number of daily snapshots.
+    pub daily: u16,
+    /// The number of weekly snapshots.
+    pub weekly: u16,
 }
 
 /// A lifecycle rule. Its times are in days.
@@ -228,6 +260,10 @@ fn days<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     seconds.map(|it| Some(it / DAY_S)).ok_or_else(|| D::Error::custom("use whole days, such as \"30d\""))
 }
 
+fn window<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    parse_window(&String::deserialize(from)?).map(Some).ok_or_else(|| D::Error::custom(WINDOW_RULE))
+}
+
 /// Moves the content of `file` into `value`.
 fn load<T>(value: &mut Option<T>, file: &mut Option<PathBuf>, wrap: fn(String) -> T) -> Result<(), String> {
     let Some(path) = file.take() else { return Ok(()) };
@@ -275,6 +311,8 @@ impl DeclaredBucket {
         let is_locked = self.object_lock == Some(true);
         require(!is_locked || self.versioning != Some(false), "`object_lock` needs versioning")?;
         require(self.kms_key.is_none() || self.encryption != Some(false), "`kms_key` needs encryption")?;
+        let has_window = self.undelete_window.is_some_and(|seconds| seconds > 0);
+        require(self.when_full.is_none() || has_window, "`when_full` needs an `undelete_window`")?;
         for rule in self.lifecycle.iter().flatten() {
             let is_paired = rule.transition_after.is_some() == rule.storage_class.is_some();
             require(is_paired, "give both `transition_after` and `storage_class`")?;
@@ -290,7 +328,9 @@ impl Setup {
     /// Returns whether nothing is declared.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.bucket.len() + self.policy.len() + self.user.len() + self.key.len() + self.remote.len() == 0
+        let tables =
+            self.bucket.len() + self.policy.len() + self.user.len() + self.key.len() + self.remote.len();
+        tables == 0 && self.default_window_s.is_none()
     }
 
     /// Returns whether the configuration file itself contains a secret.
@@ -359,6 +399,9 @@ mod tests {
             ("[[bucket]]\nname = 'abc'\nnotification = [{ remote = 'r', events = ['put'] }]", "name events"),
             ("[[user]]\nname = 'ann'\n[[user]]\nname = 'Ann'", "declared twice"),
             ("[[bucket]]\nname = 'abc'\nquota = '0'", "above 0"),
+            ("[[bucket]]\nname = 'abc'\nundelete_window = '24'", "with its unit"),
+            ("[[bucket]]\nname = 'abc'\nundelete_window = 'off'\nwhen_full = 'evict'", "needs an"),
+            ("[[bucket]]\nname = 'abc'\nsnapshots = { monthly = 3 }", "unknown field `monthly`"),
             ("[[key]]\nname = 'k'\nuser = 'ann'\nsecret_file = '/missing'", "cannot read /missing"),
         ] {
             let loaded =

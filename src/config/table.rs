@@ -259,6 +259,13 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "Create this bucket at startup unless it exists; repeat for several. Follow the name with any of :versioned, :locked (Object Lock), :encrypted (SSE-S3), :public-read (anyone lists and reads) and :public-write (anyone writes and deletes)",
     ),
     row(
+        "default-undelete-window",
+        "TIME",
+        Kind::Text,
+        "",
+        "Time for which new buckets keep whatever is overwritten or deleted, such as 24h, or off. It replaces the setting of `stria history window --default` at every start",
+    ),
+    row(
         "owner-display-name",
         "BOOL",
         Kind::Bool,

@@ -49,6 +49,19 @@ pub fn parse_duration(text: &str) -> Option<u64> {
     text.parse().ok().or_else(|| with_unit().map(|time| time.as_secs()))
 }
 
+/// The values that [`parse_window`] accepts, for an error message.
+pub const WINDOW_RULE: &str = "use a time with its unit, such as 24h or 7d, or off";
+
+/// Parses the length of an undelete window into seconds. `off` yields 0. A bare number is refused,
+/// because someone who means hours or days would lose history.
+#[must_use]
+pub fn parse_window(text: &str) -> Option<u64> {
+    if text == "off" {
+        return Some(0);
+    }
+    parse_duration(text).filter(|seconds| *seconds > 0 && text.contains(char::is_alphabetic))
+}
+
 /// Formats seconds in the largest unit that divides them exactly.
 #[must_use]
 pub fn print_duration(seconds: u64) -> String {

@@ -105,6 +105,9 @@ pub struct DamagedObject {
     pub key: String,
     /// The S3 version id; `None` for the null version.
     pub version_id: Option<String>,
+    /// Whether it has been overwritten or deleted, so that only the bucket's history has it.
+    #[serde(default)]
+    pub is_history: bool,
 }
 
 /// The erasure settings of a bucket. Response of `GET /cluster/buckets/NAME`.

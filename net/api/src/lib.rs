@@ -22,6 +22,7 @@ pub mod remotes;
 pub mod routes;
 pub mod server;
 pub mod sites;
+pub mod snapshots;
 pub mod status_parts;
 pub mod summary;
 pub mod tiers;

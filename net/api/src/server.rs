@@ -217,7 +217,7 @@ pub struct BucketUsage {
     pub name: String,
     /// The number of objects.
     pub objects: u64,
-    /// The stored bytes, including noncurrent versions and incomplete multipart uploads.
+    /// The stored bytes, including noncurrent versions, history and incomplete multipart uploads.
     pub bytes: u64,
     /// The number of noncurrent versions, without delete markers.
     #[serde(default)]
@@ -225,6 +225,12 @@ pub struct BucketUsage {
     /// The size of the noncurrent versions, including those in cold tiers.
     #[serde(default)]
     pub noncurrent_bytes: u64,
+    /// The number of objects, versions and delete markers that only the bucket's history has.
+    #[serde(default)]
+    pub history_objects: u64,
+    /// Their size, without those in cold tiers.
+    #[serde(default)]
+    pub history_bytes: u64,
     /// The number of incomplete multipart uploads.
     #[serde(default)]
     pub uploads: u64,

@@ -136,39 +136,3 @@ pub struct RewrapResult {
     /// The stored secrets that it has changed.
     pub secrets: u64,
 }
-
-/// One page of the plan for rolling a bucket back to a time.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct UndoPlan {
-    /// The keys that may differ from their state at that time.
-    pub steps: Vec<UndoStep>,
-    /// The number of other keys on this page.
-    pub unchanged: u64,
-    /// The parameter `after` of the next page, if there is one.
-    pub next: Option<String>,
-}
-
-/// The rollback of one key.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct UndoStep {
-    /// The key.
-    pub key: String,
-    /// The version to revert to, if any.
-    pub version_id: Option<String>,
-    /// The size of that version, in bytes.
-    pub size: u64,
-    /// Whether the key needs a delete marker.
-    pub deletes: bool,
-    /// The reason why the result may not be the state at that time, if there is one.
-    pub doubt: Option<String>,
-}
-
-/// The result of reverting an object.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Reversion {
-    /// Whether the current object differed from the version.
-    pub is_changed: bool,
-}

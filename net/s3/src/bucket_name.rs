@@ -21,6 +21,12 @@ pub fn is_valid(name: &str) -> bool {
             .any(|suffix| name.ends_with(suffix))
 }
 
+/// Whether `name` has the form under which a snapshot is read: a valid name and `-s3alias`.
+#[must_use]
+pub fn is_alias(name: &str) -> bool {
+    name.strip_suffix("-s3alias").is_some_and(is_valid)
+}
+
 fn is_ipv4(name: &str) -> bool {
     name.split('.').count() == 4
         && name.split('.').all(|octet| octet.len() <= 3 && octet.parse::<u8>().is_ok())

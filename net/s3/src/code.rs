@@ -148,6 +148,7 @@ error_codes! {
     NoSuchPublicAccessBlockConfiguration 404 "The public access block configuration was not found"
     NoSuchRemote 404 "The remote does not exist."
     NoSuchSite 404 "The site does not exist."
+    NoSuchSnapshot 404 "The snapshot does not exist."
     NoSuchTagSet 404 "The TagSet does not exist"
     NoSuchTier 404 "The storage class has no tier."
     NoSuchUpload 404 "The specified upload does not exist. The upload ID may be invalid, or the upload may have been aborted or completed."
@@ -192,6 +193,7 @@ error_codes! {
     SiteReadOnly 403 "This site is read-only."
     SiteRemoved 403 "The calling site has been removed."
     SlowDown 503 "Please reduce your request rate."
+    SnapshotExists 409 "The bucket already has a snapshot with this name."
     TierInUse 409 "The tier still has segments."
     TooManyBuckets 400 "You have attempted to create more buckets than allowed"
     TooManyConfigurations 400 "You are attempting to create a new configuration but have already reached the 1,000-configuration limit."
@@ -203,6 +205,7 @@ error_codes! {
     UnsupportedParquetType 400 "The Parquet file has a type or a value that S3 Select does not support."
     UnsupportedScanRangeInput 400 "ScanRange needs Parquet, or uncompressed JSON lines or CSV without quoted record delimiters."
     UnsupportedSqlStructure 400 "The SQL expression has a structure that S3 Select does not support."
+    WiderAccess 409 "The restored objects may be more widely readable than they were."
     XAmzContentSHA256Mismatch 400 "The provided 'x-amz-content-sha256' header does not match what was computed."
 }
 

@@ -54,7 +54,7 @@ impl CopySource {
             let message = "Copy Source must mention the source bucket and key: sourcebucket/sourcekey";
             return Err(S3Error::argument(message, HEADER, value));
         }
-        if !bucket_name::is_valid(bucket) {
+        if !bucket_name::is_valid(bucket) && !bucket_name::is_alias(bucket) {
             return Err(S3Error::from(ErrorCode::InvalidBucketName).with("BucketName", bucket.as_bytes()));
         }
         crate::route::check_key(Some(key))?;

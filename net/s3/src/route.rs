@@ -149,6 +149,7 @@ fn target<'h>(head: &'h Head, config: &RouteConfig) -> Result<Target<'h>, S3Erro
     };
     if let Some(bucket) = &bucket
         && !bucket_name::is_valid(bucket)
+        && !bucket_name::is_alias(bucket)
     {
         return Err(S3Error::from(ErrorCode::InvalidBucketName).with("BucketName", bucket.as_bytes()));
     }

@@ -7,7 +7,12 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use crate::{BucketId, SharedMap, Versioning, ledger::LedgerRules, reshard::Sharding};
+use crate::{
+    BucketId, SharedMap, Versioning,
+    history::{BucketRetention, HistoryRules},
+    ledger::LedgerRules,
+    reshard::Sharding,
+};
 
 /// Whether a bucket accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +37,8 @@ pub struct BucketStates {
     resharded: SharedMap<BucketId, Sharding>,
     /// The buckets that are ledgers.
     ledgers: SharedMap<BucketId, LedgerRules>,
+    /// The undelete windows and snapshots.
+    pub history: HistoryRules,
 }
 
 impl BucketStates {
@@ -45,6 +52,7 @@ impl BucketStates {
                 self.versioned.remove(&bucket);
                 self.resharded.remove(&bucket);
                 self.ledgers.remove(&bucket);
+                self.history.set_bucket(bucket, BucketRetention::default());
                 self.add_tombstones(bucket.0..=bucket.0);
             }
         }

@@ -11,6 +11,7 @@ mod client;
 pub mod consistency;
 pub mod date;
 pub mod hash;
+pub mod history;
 pub mod hlc;
 pub mod ids;
 pub mod ledger;

@@ -59,6 +59,7 @@ impl<E: Env> Engine<E> {
         let rows: Vec<_> =
             entries.iter().map(|entry| keys::object(first.bucket, &entry.locator.key)).collect();
         let _held = self.0.store.resolve(first.pg, &rows).await?;
+        let history = self.history().plan_write(first.pg, first.bucket, &rows).await?;
         if self.versioning(first.bucket, Versioning::Off) != Versioning::Off {
             return Err(EngineError::ConcurrentUpdate);
         }
@@ -88,7 +89,8 @@ impl<E: Env> Engine<E> {
             }
             (None, old) => Some(ObjectChange::new(&entry.locator, old.as_ref()?, ChangeKind::Removed(None))),
         });
-        self.commit_changes(first.pg, changes.collect(), &described.collect::<Vec<_>>())?.wait().await?;
+        let described = Vec::from_iter(described.map(|change| change.planned(history.as_deref())));
+        self.commit_changes(first.pg, changes.collect(), &described)?.wait().await?;
         for (BatchEntry { locator, object, .. }, old) in entries.iter().zip(replaced) {
             match object {
                 Some((meta, _)) => self.emit_created(locator, meta, hlc),

@@ -7,6 +7,7 @@ use crate::{
     Call, Reply,
     calls::{BatchOutcome, Pin},
     expire::VersionState,
+    history::CutStep,
     object::{VersionSelector, Versioning},
     quota::ReservationId,
     tier::{BodyMove, MoveBody, RestoreOutcome},
@@ -19,14 +20,15 @@ impl Call {
         use Call::*;
         Some(match self {
             Lookup(_) | LookupOnReplica(_) | FindPart(_) | FindUpload(_) | GetLayout(_) => return None,
-            List(_) | ListParts(_) | IsEmpty(_) => return None,
+            LookupAsOf(_) | List(_) | ListParts(_) | IsEmpty(_) => return None,
+            TakeCut(call) if !matches!(call.step, CutStep::Commit(..)) => return None,
             GetQueues(_) | ListFailedJobs(_) | ListPendingJobs(_) | ReadChanges(_) | PollWatch(_)
             | ListConflicts(_) => {
                 return None;
             }
             GetLedgerHead(_) | ReadEntries(_) | ReadHashes(_) | ReadSegments(_) => return None,
             ListSegments(_) | SumSegments(_) | RunTierPass(_) | SurveyRows(_) => return None,
-            AwaitReplicas(_) | ScanRows(_) => return None,
+            AwaitReplicas(_) | ScanRows(_) | SumHistory(_) => return None,
             AttributedWrite(call) => return call.write.write_class(),
 
             PutObject(_) | PutObjectEarly(_) | PutVersion(_) | PutPart(_) | WriteBatch(_) => SpaceLevel::All,
@@ -48,7 +50,9 @@ impl Call {
 
             DeleteObject(_) | DeleteVersion(_) | DeleteReplica(_) | Expire(_) => SpaceLevel::Deletions,
             CompleteUpload(_) | AbortUpload(_) | CancelLayout(_) | ReapLayouts(_) => SpaceLevel::Deletions,
-            MaintainQueue(_) | ExpireSiteRows(_) => SpaceLevel::Deletions,
+            MaintainQueue(_) | ExpireSiteRows(_) | CollectHistory(_) => SpaceLevel::Deletions,
+            // A full store must still be able to take a backup.
+            TakeCut(_) => SpaceLevel::Deletions,
             // These are never replicated.
             Unpin(_)
             | FindCopy(_)
@@ -71,7 +75,7 @@ impl Call {
     pub fn is_client_read(&self) -> bool {
         use Call::*;
         matches!(self, Lookup(_) | FindPart(_) | FindUpload(_) | GetLayout(_))
-            || matches!(self, List(_) | ListParts(_))
+            || matches!(self, LookupAsOf(_) | List(_) | ListParts(_))
     }
 
     /// Whether the call changes nothing, and so may be cancelled or repeated at any point.
@@ -144,7 +148,12 @@ impl Reply {
     /// Returns the pin that the reply hands over to its receiver, if there is one.
     #[must_use]
     pub fn pin(&self) -> Option<Pin> {
-        if let Self::Lookup(Ok(found)) | Self::LookupOnReplica(Ok(found)) = self { found.pin } else { None }
+        match self {
+            Self::Lookup(Ok(found)) | Self::LookupAsOf(Ok(found)) | Self::LookupOnReplica(Ok(found)) => {
+                found.pin
+            }
+            _ => None,
+        }
     }
 
     /// Whether the reply tells a client that some rows do not exist, as every listing does.

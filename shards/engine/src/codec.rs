@@ -7,6 +7,7 @@
 
 use crate::{
     bucket_replication::{Arrival, ReplicationMeta},
+    history::{Lifetime, Removal},
     keys::UploadId,
     lock::Lock,
     object::{
@@ -16,6 +17,7 @@ use crate::{
     tier::{FRAME_BYTES, TierState},
 };
 use serde::{Deserialize, Serialize};
+use stria_base::{Hlc, history::SnapshotId};
 
 /// First byte of every row's metadata: the version of the format.
 pub const ROW_FORMAT: u8 = 1;
@@ -35,6 +37,7 @@ mod tag {
     pub const CRC64NVME: u8 = 11;
     pub const REPLICATION: u8 = 12;
     pub const TIER: u8 = 13;
+    pub const LIFETIME: u8 = 14;
     // The tags 16..=22 stand for content headers: they are the numbers of `ContentHeader`.
 }
 
@@ -117,6 +120,14 @@ pub fn encode(meta: &ObjectMeta) -> Box<[u8]> {
     }
     if let Some(version) = meta.version {
         field(&mut out, tag::VERSION, &[&version.id.0.to_le_bytes()]);
+    }
+    match meta.lifetime.as_deref() {
+        None => {}
+        Some(Lifetime { born, removal: None }) => field(&mut out, tag::LIFETIME, &[&born.0.to_le_bytes()]),
+        Some(Lifetime { born, removal: Some(Removal { died, hlc, time_ms, is_lost }) }) => {
+            let numbers = [born.0, died.0, hlc.0, *time_ms].map(u64::to_le_bytes);
+            field(&mut out, tag::LIFETIME, &[numbers.as_flattened(), &[u8::from(*is_lost)]]);
+        }
     }
     for (header, value) in &meta.headers {
         field(&mut out, *header as u8, &[value]);
@@ -227,6 +238,25 @@ pub(crate) fn decode_arrival(bytes: &[u8]) -> Option<Arrival> {
     decode_value::<ReplicationMeta>(value)?.arrival
 }
 
+/// The lifetime of a row, without decoding the other fields; `None` if it is invalid.
+pub(crate) fn decode_lifetime(bytes: &[u8]) -> Option<Lifetime> {
+    let found = fields(bytes).find(|(tag, _)| *tag == tag::LIFETIME);
+    found.map_or(Some(Lifetime::default()), |(_, value)| lifetime_of_field(value))
+}
+
+fn lifetime_of_field(value: &[u8]) -> Option<Lifetime> {
+    let number = |bytes: &[u8; 8]| u64::from_le_bytes(*bytes);
+    let (born, removal) = match value.as_chunks() {
+        ([born], []) => (born, None),
+        ([born, died, hlc, time_ms], [is_lost @ (0 | 1)]) => {
+            let (died, hlc) = (SnapshotId(number(died)), Hlc(number(hlc)));
+            (born, Some(Removal { died, hlc, time_ms: number(time_ms), is_lost: *is_lost == 1 }))
+        }
+        _ => return None,
+    };
+    Some(Lifetime { born: SnapshotId(number(born)), removal })
+}
+
 /// Whether a row has a part table, without decoding any field.
 pub(crate) fn has_part_table(bytes: &[u8]) -> bool {
     fields(bytes).any(|(tag, _)| tag == tag::PARTS)
@@ -281,6 +311,7 @@ pub fn decode(bytes: &[u8]) -> Option<ObjectMeta> {
         version: head.is_versioned.then_some(Version { id: VersionId(0), is_null: head.is_null }),
         is_delete_marker: head.is_delete_marker,
         tier: None,
+        lifetime: None,
     };
     let mut rest = &bytes[HEAD_BYTES..];
     while let Some((&tag, after_tag)) = rest.split_first() {
@@ -305,6 +336,7 @@ fn decode_field(meta: &mut ObjectMeta, tag: u8, value: &[u8]) -> Option<()> {
         tag::CRC64NVME => meta.crc64nvme = Some(value.try_into().ok()?),
         tag::REPLICATION => meta.replication = Some(decode_value(value)?),
         tag::TIER => meta.tier = Some(Box::new(decode_value(value).filter(is_valid_tier_state)?)),
+        tag::LIFETIME => meta.lifetime = Some(Box::new(lifetime_of_field(value)?)),
         tag::USER => {
             let (name_bytes, rest) = value.split_first_chunk::<2>()?;
             let (name, value) = rest.split_at_checked(usize::from(u16::from_le_bytes(*name_bytes)))?;

@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// Replaces an object by one with the same body. Fails with `ConcurrentUpdate` if the key no longer
-/// has that body, or if the bucket has versions. The caller must then write the body again.
+/// has that body, or if the bucket has versions or history. The caller must then write the body
+/// again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CopyInPlace {
     /// The object key, with its bucket and PG.
@@ -73,7 +74,8 @@ impl<E: Env> Engine<E> {
             meta.replace_restore(None);
         }
         let changes = vec![Change::Put { key, meta: codec::encode(&meta), body }];
-        let change = ObjectChange::created(locator, &meta);
+        let mut change = ObjectChange::created(locator, &meta);
+        change.takes_over_body = true;
         let commit = self.commit_in_mode(lock, Versioning::Off, change, Some(&row), changes).await?;
         let commit = commit.ok_or(EngineError::ConcurrentUpdate)?;
         lock.release_during(commit.wait()).await?;

@@ -23,6 +23,7 @@ use crate::{
     calls::ObjectLocator,
     error::EngineError,
     events::{EventKind, EventSink, StorageEvent},
+    history::{Freezes, PeerReplicas},
     index_shares::IndexShares,
     key_lock::KeyLocks,
     keys::{self, UploadId},
@@ -81,6 +82,9 @@ pub(crate) struct Inner<E: Env> {
     /// Unset on a standalone server, which has no erasure-coded bodies. The reference is weak,
     /// because the observer owns the engine.
     pub(crate) layout_observer: OnceCell<Weak<dyn LayoutObserver>>,
+    /// Unset on a standalone server, and weak for the same reason.
+    pub(crate) peer_replicas: OnceCell<Weak<dyn PeerReplicas>>,
+    pub(crate) freezes: Freezes,
     pub(crate) outbox: Outbox,
     pub(crate) key_fence: RefCell<Rc<KeyFence>>,
     pub(crate) cold_reads: ColdReads,
@@ -131,6 +135,8 @@ impl<E: Env> Engine<E> {
             key_locks: Rc::default(),
             quota_account: RefCell::default(),
             layout_observer: OnceCell::new(),
+            peer_replicas: OnceCell::new(),
+            freezes: Freezes::default(),
             outbox: Outbox::default(),
             key_fence: RefCell::default(),
             cold_reads: ColdReads::default(),

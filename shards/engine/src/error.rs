@@ -1,7 +1,7 @@
 //! Errors of engine calls. The server maps them to S3 error codes in a single place.
 
 use serde::{Deserialize, Serialize};
-use stria_base::ErrorClass;
+use stria_base::{ErrorClass, history::SnapshotId};
 use stria_store::StoreError;
 
 use crate::object::Version;
@@ -124,6 +124,18 @@ pub enum EngineError {
     /// The key of one of an object's parts cannot be decrypted at the moment.
     #[error("the encryption key is unavailable")]
     KeyUnavailable,
+    /// The snapshot has been deleted.
+    #[error("the snapshot does not exist")]
+    NoSuchSnapshot,
+    /// The write must keep the object that it replaces or removes, but a drive is full.
+    #[error("there is no space for the history of the bucket")]
+    NoSpaceForHistory {
+        /// A snapshot that needs the object. Otherwise only the undelete window does.
+        snapshot: Option<SnapshotId>,
+    },
+    /// The body was corrupt already when its object was replaced or removed.
+    #[error("the body of the object was lost before it became history")]
+    HistoryCorrupt,
 }
 
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.
@@ -163,7 +175,7 @@ impl EngineError {
             | Self::KeyUnavailable
             | Self::WrongShard
             | Self::Unreachable => ErrorClass::Retry,
-            Self::UnreadableRow | Self::TierCorrupt => ErrorClass::Corrupt,
+            Self::UnreadableRow | Self::TierCorrupt | Self::HistoryCorrupt => ErrorClass::Corrupt,
             _ => ErrorClass::Client,
         }
     }

@@ -43,6 +43,8 @@ facets! {
     pub(crate) expiration: Expiration;
     /// The change feeds and watches of buckets, and the events of reads.
     pub(crate) feeds: Feeds;
+    /// The history rows and cuts of undelete windows and snapshots.
+    pub history: History;
     /// The entries, hashes and segments of ledgers.
     pub(crate) ledgers: Ledgers;
     /// The outbox's queues of jobs, with their counters and limits.

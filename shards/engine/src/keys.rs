@@ -9,6 +9,9 @@
 //! conflict bucket:8be 08 !winner:16be loser:16be hash(key):8be
 //! deleted  bucket:8be 13 escaped(key) !id:16be
 //! ledger   bucket:8be 14..17 level:1 number:8be
+//! history  bucket:8be 19 escaped(key) died:16be hlc:8be      of an object
+//! history  bucket:8be 1a escaped(key) !id:16be hlc:8be       of a version
+//! cut      bucket:8be 1b
 //! layout   ff:8       05 body_id:16be
 //! retired  ff:8       06 body_id:16be
 //! fragment ff:8       07 fragment_id:16be
@@ -23,13 +26,13 @@
 use std::{borrow::Cow, ops::Range};
 
 use serde::{Deserialize, Serialize};
-use stria_base::{BucketId, DataId, Hlc, hash::hash64};
+use stria_base::{BucketId, DataId, Hlc, hash::hash64, history::SnapshotId};
 
 pub use crate::row_kind::RowKind;
 use crate::{codec::RowHead, object::VersionId};
 
 /// The bucket id of rows that belong to no bucket: layout, retired, fragment, outbox and
-/// segment rows.
+/// segment rows, and the cut row for all buckets.
 pub const RESERVED_BUCKET: BucketId = BucketId(u64::MAX);
 
 /// Id of a multipart upload: the timestamp of its beginning, 48 random bits, and a 16-bit hash of
@@ -122,13 +125,73 @@ pub(crate) fn listed_prefix(bucket: BucketId, kind: RowKind, prefix: &[u8]) -> V
     row
 }
 
-/// The object key and rank inside a row key that [`listed`] made. An object row has no rank.
+/// The start of the keys of all version, upload or history rows of `key`.
+pub(crate) fn rows_of(bucket: BucketId, kind: RowKind, key: &[u8]) -> Vec<u8> {
+    let mut row = start(bucket, kind, key.len() + 26);
+    escape_into(&mut row, key);
+    row
+}
+
+/// The least row key above all that start with [`rows_of`].
+pub(crate) fn after_rows_of(bucket: BucketId, kind: RowKind, key: &[u8]) -> Vec<u8> {
+    after_prefix(&rows_of(bucket, kind, key)).expect("an escaped key ends with 01")
+}
+
+/// Row key of the history of an object or a `version`, which was removed at `hlc` under the cut
+/// `died`.
+#[must_use]
+pub fn history(
+    bucket: BucketId,
+    key: &[u8],
+    version: Option<VersionId>,
+    died: SnapshotId,
+    hlc: Hlc,
+) -> Box<[u8]> {
+    let (kind, order) = match version {
+        Some(id) => (RowKind::VersionHistory, !id.0),
+        None => (RowKind::ObjectHistory, died.0.into()),
+    };
+    let mut row = rows_of(bucket, kind, key);
+    row.extend_from_slice(&order.to_be_bytes());
+    row.extend_from_slice(&hlc.0.to_be_bytes());
+    row.into_boxed_slice()
+}
+
+/// Whether `row` is the key of a history row.
+#[must_use]
+pub fn is_history(row: &[u8]) -> bool {
+    bucket_and_kind(row).is_some_and(|(_, kind)| kind.is_history())
+}
+
+/// The key of a cut row.
+pub type CutKey = [u8; BUCKET_AND_KIND_BYTES];
+
+/// Row key of the cut of `bucket`. That of [`RESERVED_BUCKET`] applies to all buckets.
+#[must_use]
+#[inline]
+pub fn cut(bucket: BucketId) -> CutKey {
+    let mut row = [RowKind::Cut as u8; BUCKET_AND_KIND_BYTES];
+    row[..8].copy_from_slice(&bucket.0.to_be_bytes());
+    row
+}
+
+/// The bucket and the object key inside the key of a row that [may own parts](RowKind::owns_parts).
+#[must_use]
+pub fn object_of(row: &[u8]) -> Option<(BucketId, Cow<'_, [u8]>)> {
+    let (bucket, _) = bucket_and_kind(row).filter(|(_, kind)| kind.owns_parts())?;
+    Some((bucket, listed_parts(row)?.0))
+}
+
+/// The object key and rank inside a row key that [`listed`] or [`history`] made. An object row has
+/// no rank.
 #[inline]
 pub(crate) fn listed_parts(row: &[u8]) -> Option<(Cow<'_, [u8]>, Option<u128>)> {
     let ([.., kind], rest) = row.split_first_chunk::<BUCKET_AND_KIND_BYTES>()?;
     if *kind == RowKind::Object as u8 {
         return Some((rest.into(), None));
     }
+    let has_hlc = *kind == RowKind::ObjectHistory as u8 || *kind == RowKind::VersionHistory as u8;
+    let rest = if has_hlc { rest.split_last_chunk::<8>()?.0 } else { rest };
     let (escaped, rank) = rest.split_last_chunk()?;
     let key = escaped.strip_suffix(&[0, 1])?;
     let key = if key.contains(&0) { Cow::Owned(unescape(escaped)?.0) } else { Cow::Borrowed(key) };
@@ -336,12 +399,22 @@ mod tests {
         }
 
         #[test]
+        fn history_sorts_by_key_first(a: Vec<u8>, b: Vec<u8>, id: Option<u128>, died: u64, hlc: u64) {
+            let row = |key| history(BUCKET, key, id.map(VersionId), SnapshotId(died), Hlc(hlc));
+            let (left, right) = (row(&a), row(&b));
+            prop_assert_eq!(left.cmp(&right), a.cmp(&b));
+            prop_assert_eq!(object_of(&left), Some((BUCKET, Cow::from(&a))));
+            let after = after_rows_of(BUCKET, bucket_and_kind(&left).expect("it is known").1, &a);
+            prop_assert_eq!(*right < *after, b <= a);
+        }
+
+        #[test]
         fn decoding_never_panics(bytes: Vec<u8>) {
             let _ = version_of(BUCKET, &bytes);
             let _ = upload_parts_of(BUCKET, &bytes);
             let _ = part_of(BUCKET, &bytes);
             let _ = object_key(BUCKET, &bytes);
-            let _ = bucket_and_kind(&bytes);
+            let _ = object_of(&bytes);
         }
 
         #[test]

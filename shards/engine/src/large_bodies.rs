@@ -3,7 +3,7 @@
 
 use std::ops::{Bound, ControlFlow};
 
-use stria_base::{BucketId, DataId, PgId};
+use stria_base::{DataId, PgId};
 use stria_env::Env;
 use stria_store::{BodyRef, RowView};
 
@@ -40,7 +40,7 @@ pub struct LargeBody {
     pub locator: ObjectLocator,
     /// The object's version, if it has one.
     pub version: Option<Version>,
-    /// The key of the object, version or part row that references the body.
+    /// The key of the object, version, history or part row that references the body.
     pub row: Box<[u8]>,
     /// The length of that row's key and metadata, in bytes.
     pub row_bytes: usize,
@@ -58,6 +58,8 @@ pub struct LargeBody {
     pub modified_ms: u64,
     /// Whether the body is a part of an unfinished upload.
     pub is_unfinished: bool,
+    /// Whether only an undelete window or snapshots have the object.
+    pub is_history: bool,
 }
 
 impl LargeBody {
@@ -92,19 +94,6 @@ pub struct BodyCursor {
     pub rows: u64,
 }
 
-/// Returns the bucket and the object key of an object, version or upload row.
-fn object_of(row: &[u8]) -> Option<(BucketId, Vec<u8>)> {
-    match keys::bucket_and_kind(row)? {
-        (bucket, RowKind::Object) => Some((bucket, keys::object_key(bucket, row)?.to_vec())),
-        (bucket, RowKind::Version) => Some((bucket, keys::version_of(bucket, row)?.0)),
-        (bucket, RowKind::Upload) => Some((bucket, keys::upload_parts_of(bucket, row)?.0)),
-        (_, kind) => {
-            assert!(!kind.owns_parts(), "{kind:?} rows name an object");
-            None
-        }
-    }
-}
-
 impl<E: Env> Engine<E> {
     /// Returns the large bodies of the next objects after `cursor`, and advances it. `None` ends
     /// the scan. `is_expiring` tells whether a lifecycle rule is about to act on an object.
@@ -126,13 +115,14 @@ impl<E: Env> Engine<E> {
                 return ControlFlow::Break(());
             }
             (rows, cursor.after) = (rows + 1, row_key.into());
-            let (Some((bucket, key)), Ok(meta)) = (object_of(row_key), decode_row(row)) else {
+            let (Some((bucket, key)), Ok(meta)) = (keys::object_of(row_key), decode_row(row)) else {
                 return ControlFlow::Continue(());
             };
             let upload = keys::upload_parts_of(bucket, row_key).map(|(_, id)| id);
-            let locator = ObjectLocator { pg, bucket, key: key.into() };
+            let locator = ObjectLocator { pg, bucket, key: key.into_owned().into() };
+            let is_history = keys::is_history(row_key);
             let object = LargeBody {
-                is_short_lived: self.is_leaving(&locator) || is_expiring(&locator, &meta),
+                is_short_lived: self.is_leaving(&locator) || !is_history && is_expiring(&locator, &meta),
                 locator,
                 version: meta.version,
                 row: Box::default(),
@@ -143,6 +133,7 @@ impl<E: Env> Engine<E> {
                 is_plain: upload.is_none() && meta.parts.is_none() && meta.tier.is_none(),
                 modified_ms: meta.modified_ms,
                 is_unfinished: upload.is_some(),
+                is_history,
             };
             // The object row of a versioned key only repeats the metadata of its newest version.
             let is_repetition = meta.version.is_some() && keys::object_key(bucket, row_key).is_some();

@@ -19,6 +19,7 @@ pub mod expire;
 pub mod facets;
 #[cfg(test)]
 mod golden;
+pub mod history;
 mod index_shares;
 mod key_lock;
 pub mod keys;

@@ -6,7 +6,8 @@ use stria_base::{BucketId, PgId};
 
 use crate::{
     keys::{self, UploadId},
-    object::VersionId,
+    object::ObjectMeta,
+    rewrite::RowLocator,
 };
 
 /// An object key of a bucket, and the PG to which it belongs.
@@ -21,10 +22,18 @@ pub struct ObjectLocator {
 }
 
 impl ObjectLocator {
-    /// Keys of the rows that may have the body of an object with this version.
+    /// Keys of the rows that may have the body of the object or version that `meta` describes.
     #[must_use]
-    pub fn rows(&self, version: Option<VersionId>) -> Vec<Box<[u8]>> {
-        let version = version.map(|id| keys::version(self.bucket, &self.key, id));
+    pub fn rows(&self, meta: &ObjectMeta) -> Vec<Box<[u8]>> {
+        match meta.lifetime().removal {
+            Some(_) => vec![RowLocator::of_version(self, meta).row],
+            None => self.live_rows(meta),
+        }
+    }
+
+    /// Keys of the object row, and of the version row if `meta` has a version.
+    pub(crate) fn live_rows(&self, meta: &ObjectMeta) -> Vec<Box<[u8]>> {
+        let version = meta.version.map(|version| keys::version(self.bucket, &self.key, version.id));
         std::iter::once(keys::object(self.bucket, &self.key)).chain(version).collect()
     }
 }

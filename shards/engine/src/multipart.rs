@@ -148,8 +148,10 @@ impl<E: Env> Engine<E> {
         let gone = unpicked_keys(&locator, id, &checked);
         let _parts_held = self.0.store.resolve(locator.pg, &gone).await?;
         let _held = self.0.store.resolve(locator.pg, &[&object_key, &upload_key]).await?;
+        let history = self.history().plan_write(locator.pg, locator.bucket, &[&object_key]).await?;
         let mode = self.versioning(locator.bucket, mode);
         if mode != Versioning::Off {
+            drop(history);
             let upload = UploadLocator { locator: locator.clone(), id };
             return self
                 .complete_version(&upload, parts, checked, meta, (condition, mode), &reservation)
@@ -172,7 +174,7 @@ impl<E: Env> Engine<E> {
         let mut changes = vec![object, Change::Delete { key: upload_key }];
         changes.extend(gone.into_iter().map(|key| Change::Delete { key }));
         let change = ObjectChange::created(&locator, &meta).overwriting(newest.meta.as_ref());
-        self.commit_change(changes, &[change])?.wait().await?;
+        self.commit_change(changes, &[change.planned(history.as_deref())])?.wait().await?;
         self.emit_created(&locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }

@@ -11,6 +11,7 @@ use stria_sse::{KeyEnvelope, Method};
 
 use crate::{
     bucket_replication::{ReplicationMeta, SenderId},
+    history::Lifetime,
     keys::UploadId,
     lock::Lock,
     tier::TierState,
@@ -433,9 +434,18 @@ pub struct ObjectMeta {
     pub is_delete_marker: bool,
     /// The pointer and the restore of a row in a cold tier; `None` for any other row.
     pub tier: Option<Box<TierState>>,
+    /// The cuts between which the row has existed; `None` for a live row that all snapshots see. The
+    /// engine sets it for a new object, whatever the writer has given.
+    pub lifetime: Option<Box<Lifetime>>,
 }
 
 impl ObjectMeta {
+    /// Returns the span in which the object or version has existed.
+    #[must_use]
+    pub fn lifetime(&self) -> Lifetime {
+        self.lifetime.as_deref().copied().unwrap_or_default()
+    }
+
     /// Returns the row of an upload that collects the parts of a replica or an import, which
     /// will have the ETag of `object`.
     #[must_use]
@@ -491,6 +501,7 @@ impl ObjectMeta {
             version: None,
             is_delete_marker: false,
             tier: None,
+            lifetime: None,
         }
     }
 

@@ -3,14 +3,14 @@
 use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
-use stria_base::PgId;
+use stria_base::{PgId, history::AsOf};
 use stria_env::Env;
 use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, ReadRange, RowView, StoreError};
 
 use crate::{
     calls::{
-        FindCopy, FindPart, Found, FoundBody, FoundPart, LayoutLocator, Lookup, ObjectLocator, Pin,
-        RequestBodyCheck, Unpin,
+        FindCopy, FindPart, Found, FoundBody, FoundPart, LayoutLocator, Lookup, LookupAsOf, ObjectLocator,
+        Pin, RequestBodyCheck, Unpin,
     },
     codec,
     engine::Engine,
@@ -60,8 +60,17 @@ fn snapshot_row(
 }
 
 impl<E: Env> Engine<E> {
-    pub(crate) async fn lookup(&self, call: Lookup) -> Result<Found, EngineError> {
-        let read = self.read_version(&call.locator, call.version, call.body.then_some(call.range)).await;
+    pub(crate) fn lookup(&self, call: Lookup) -> impl Future<Output = Result<Found, EngineError>> {
+        self.look_up(call, None)
+    }
+
+    pub(crate) fn lookup_as_of(&self, call: LookupAsOf) -> impl Future<Output = Result<Found, EngineError>> {
+        self.look_up(call.lookup, Some(call.as_of))
+    }
+
+    async fn look_up(&self, call: Lookup, as_of: Option<AsOf>) -> Result<Found, EngineError> {
+        let read =
+            self.read_version(&call.locator, call.version, as_of, call.body.then_some(call.range)).await;
         let RowSnapshot { meta, row, hlc, .. } =
             read.map_err(|error| self.unless_moved(&call.locator, error))?;
         if !call.body {
@@ -88,9 +97,12 @@ impl<E: Env> Engine<E> {
         }
         let (body, pin) = match row {
             RowBody::None if meta.pointer().is_some() => (FoundBody::Tiered, None),
+            RowBody::None if meta.lifetime().removal.is_some_and(|it| it.is_lost) => {
+                return Err(EngineError::HistoryCorrupt);
+            }
             RowBody::None => (FoundBody::None, None),
             RowBody::Inline(inline) => {
-                let rows = || call.locator.rows(meta.version.map(|version| version.id));
+                let rows = || call.locator.rows(&meta);
                 let read = self.inline_body(&inline).await;
                 let body =
                     read.inspect_err(|error| self.check_unreadable(error, call.locator.pg, &rows()))?;
@@ -209,17 +221,51 @@ impl<E: Env> Engine<E> {
         Ok(self.read_row(pg, row_key, None).await?.is_some_and(|seen| seen.seq == seq))
     }
 
+    /// The row that has the wanted version of a key in a past state.
+    async fn read_past(
+        &self,
+        locator: &ObjectLocator,
+        wanted: VersionSelector,
+        as_of: AsOf,
+        range: Option<ReadRange>,
+    ) -> Result<RowSnapshot, EngineError> {
+        let is_visible = |row: &RowSnapshot| row.meta.lifetime().is_visible(row.meta.modified_ms, as_of);
+        // An object that has not changed since a snapshot costs one read, as in the live bucket.
+        if matches!((as_of, wanted), (AsOf::Snapshot(_), VersionSelector::Current | VersionSelector::Null)) {
+            self.history().check_not_deleted(locator.bucket, as_of)?;
+            let live = self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key), range).await?;
+            if let Some(row) = live.filter(|row| row.meta.version.is_none() && is_visible(row)) {
+                return Ok(row);
+            }
+        }
+        loop {
+            let Some(found) = self.history().find_visible(locator, wanted, as_of).await? else {
+                let is_current = wanted == VersionSelector::Current;
+                return Err(if is_current { EngineError::NoSuchKey } else { EngineError::NoSuchVersion });
+            };
+            // The row may have moved since it was found.
+            let row = self.read_row(locator.pg, &found.row_key, range).await?;
+            if let Some(row) =
+                row.filter(|row| is_visible(row) && row.meta.version.is_some() == found.head.is_versioned)
+            {
+                return Ok(row);
+            }
+        }
+    }
+
     /// The row of the wanted version. A `range` asks for the row that carries the body: the row
     /// of the current version may carry none.
     async fn read_version(
         &self,
         locator: &ObjectLocator,
         wanted: VersionSelector,
+        as_of: Option<AsOf>,
         range: Option<ReadRange>,
     ) -> Result<RowSnapshot, EngineError> {
-        let seen = match wanted {
-            VersionSelector::Current => self.read_current(locator, range).await?,
-            VersionSelector::Null => {
+        let seen = match (as_of, wanted) {
+            (Some(as_of), _) => Box::pin(self.read_past(locator, wanted, as_of, range)).await?,
+            (None, VersionSelector::Current) => self.read_current(locator, range).await?,
+            (None, VersionSelector::Null) => {
                 let current =
                     self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key), range).await?;
                 match current.filter(|seen| seen.meta.version.is_none()) {
@@ -230,7 +276,7 @@ impl<E: Env> Engine<E> {
                     }
                 }
             }
-            VersionSelector::Id(id) => self.read_version_row(locator, id, range).await?,
+            (None, VersionSelector::Id(id)) => self.read_version_row(locator, id, range).await?,
         };
         let by_number = matches!(wanted, VersionSelector::Id(_));
         match seen.meta.version {
@@ -238,7 +284,11 @@ impl<E: Env> Engine<E> {
             Some(version) if by_number && version.is_null => Err(EngineError::NoSuchVersion),
             Some(version) if seen.meta.is_delete_marker => {
                 let modified_ms = seen.meta.modified_ms;
-                Err(EngineError::IsDeleteMarker { version, modified_ms, named: true })
+                Err(EngineError::IsDeleteMarker {
+                    version,
+                    modified_ms,
+                    named: wanted != VersionSelector::Current,
+                })
             }
             _ => Ok(seen),
         }

@@ -19,7 +19,7 @@ use crate::{
     calls::ObjectLocator,
     engine::Engine,
     error::EngineError,
-    keys::{self, UploadId},
+    keys::{self, RowKind, UploadId},
     large_bodies::ROWS_PER_PAGE,
     reads::decode_row,
 };
@@ -31,7 +31,7 @@ pub struct ImportRow {
     pub locator: ObjectLocator,
     /// The attempt of the resharding, which must still be copying.
     pub attempt: u32,
-    /// The key of an object, version, upload or part row.
+    /// The key of an object, version, upload, history or part row.
     pub row: Box<[u8]>,
     /// The metadata of the row, as it is stored.
     pub meta: Box<[u8]>,
@@ -54,13 +54,13 @@ pub struct MisplacedRow {
 /// deleted last.
 #[derive(Debug, Default)]
 pub struct MisplacedRows {
-    /// Object, version and upload rows.
+    /// Object, version, upload and history rows.
     pub owners: Vec<MisplacedRow>,
     /// The parts of the last of `owners`.
     pub parts: Vec<MisplacedRow>,
 }
 
-/// Returns the object key of an object, version or upload row of `bucket`, and the id of its parts.
+/// Returns the object key of a row of `bucket` that may own parts, and the id of those.
 fn owner_of(
     bucket: BucketId,
     key: &[u8],
@@ -70,12 +70,10 @@ fn owner_of(
         return Ok((object, Some(id)));
     }
     let meta = decode_row(row)?;
-    let parts = meta.parts.map(|parts| parts.id);
-    match keys::object_key(bucket, key) {
-        // The object row of a versioned key only repeats the metadata of its newest version.
-        Some(object) => Ok((object.to_vec(), parts.filter(|_| meta.version.is_none()))),
-        None => Ok((keys::version_of(bucket, key).ok_or(EngineError::UnreadableRow)?.0, parts)),
-    }
+    let (_, object) = keys::object_of(key).ok_or(EngineError::UnreadableRow)?;
+    // The object row of a versioned key only repeats the metadata of its newest version.
+    let is_repetition = meta.version.is_some() && keys::object_key(bucket, key).is_some();
+    Ok((object.into_owned(), meta.parts.filter(|_| !is_repetition).map(|parts| parts.id)))
 }
 
 impl<E: Env> Engine<E> {
@@ -169,6 +167,12 @@ impl<E: Env> Engine<E> {
                 ControlFlow::Continue(())
             });
             scan.await?;
+        }
+        // The history rows follow other kinds, which the scan does not read.
+        let history = keys::start(bucket, RowKind::ObjectHistory, 0).into_boxed_slice();
+        if rows == 0 && *cursor < history {
+            *cursor = history;
+            return Ok(Some(page));
         }
         Ok((rows > 0).then_some(page))
     }

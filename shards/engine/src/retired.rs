@@ -151,7 +151,7 @@ impl<E: Env> Engine<E> {
         let (store, mut references) = (&self.0.store, References::default());
         let start_seq = store.published_seq(pg);
         // A body only ever moves to a row that the scan reaches later: from an object row to a
-        // version row, and from any row to a retired row.
+        // version row, from either to a history row, and from any row to a retired row.
         let scan = store.scan_in_slices(pg, &[], |key, row| {
             references.add(key, row);
             ControlFlow::Continue(())

@@ -19,7 +19,7 @@ use crate::{
     outbox::{ChangeKind, JobBatch, ObjectChange},
 };
 
-/// An object, version, upload or part row.
+/// An object, version, history, upload or part row.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RowLocator {
     /// The PG of the row.
@@ -34,9 +34,11 @@ impl RowLocator {
     /// The row that carries the body of the version which `meta` describes.
     #[must_use]
     pub fn of_version(locator: &ObjectLocator, meta: &ObjectMeta) -> Self {
-        let row = match meta.version {
-            Some(version) => keys::version(locator.bucket, &locator.key, version.id),
-            None => keys::object(locator.bucket, &locator.key),
+        let ObjectLocator { bucket, key, .. } = locator;
+        let row = match (meta.version.map(|version| version.id), meta.lifetime().removal) {
+            (id, Some(removal)) => keys::history(*bucket, key, id, removal.died, removal.hlc),
+            (Some(id), None) => keys::version(*bucket, key, id),
+            (None, None) => keys::object(*bucket, key),
         };
         Self { pg: locator.pg, bucket: locator.bucket, row }
     }
@@ -50,9 +52,8 @@ impl RowLocator {
     /// The object of an object or version row; `None` for other rows.
     #[must_use]
     pub fn object(&self) -> Option<ObjectLocator> {
-        let of_version = || keys::version_of(self.bucket, &self.row).map(|(key, _)| key);
-        let key = keys::object_key(self.bucket, &self.row).map(<[u8]>::to_vec).or_else(of_version)?;
-        Some(ObjectLocator { pg: self.pg, bucket: self.bucket, key: key.into() })
+        let (bucket, key) = keys::object_of(&self.row).filter(|_| keys::is_object(&self.row))?;
+        Some(ObjectLocator { pg: self.pg, bucket, key: key.into_owned().into() })
     }
 }
 
@@ -103,7 +104,7 @@ impl<E: Env> Engine<E> {
                 break (row, current, body);
             }
         };
-        if current_key == at.row && row.meta.version.is_some() {
+        if object.is_some() && current_key == at.row && row.meta.version.is_some() {
             return Err(EngineError::ConcurrentUpdate);
         }
         let mut meta = row.meta.clone();

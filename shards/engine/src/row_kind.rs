@@ -10,7 +10,9 @@ use stria_store::RowView;
 use crate::{
     bucket_replication::{Conflict, ScanState, Tombstone},
     codec::{decode, decode_value},
-    decode_retired, keys,
+    decode_retired,
+    history::decode_cut,
+    keys,
     layout::{FragmentHeader, Layout},
     ledger::{LedgerEntry, LedgerHead},
     outbox::{FailedJob, Job},
@@ -55,6 +57,12 @@ pub enum RowKind {
     LedgerSegment = 0x17,
     /// A segment in a cold tier.
     Segment = 0x18,
+    /// An object without versions that has been overwritten or deleted.
+    ObjectHistory = 0x19,
+    /// A version or delete marker that has been removed.
+    VersionHistory = 0x1a,
+    /// The newest snapshot of a bucket, or of all buckets, that the PG's log has passed.
+    Cut = 0x1b,
 }
 
 /// The purpose of a kind of row, from which its properties follow.
@@ -62,12 +70,14 @@ pub enum RowKind {
 enum Role {
     /// The row names an object. It may have a body or own parts.
     Object,
+    /// The row names an object that only past states have. It may have a body or own parts.
+    History,
     /// The row names an object that has only parts so far.
     Upload,
     /// The row has a body, and belongs to a row that owns parts.
     Part,
-    /// The row says where coded bodies are in this cluster.
-    Placement,
+    /// The row has a meaning only in this store, such as the location of a coded body.
+    Local,
     /// The row has state of a data service, and no body.
     Service,
 }
@@ -77,11 +87,13 @@ impl RowKind {
     ///
     /// Parts come first: they are written after their owner, and a rewrap must change them before
     /// their upload can be completed again.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 20] = [
         Self::Part,
         Self::Upload,
         Self::Object,
         Self::Version,
+        Self::ObjectHistory,
+        Self::VersionHistory,
         Self::Layout,
         Self::Retired,
         Self::Fragment,
@@ -95,6 +107,7 @@ impl RowKind {
         Self::LedgerHash,
         Self::LedgerSegment,
         Self::Segment,
+        Self::Cut,
     ];
 
     /// Returns the kind that `byte` stands for in a key.
@@ -107,9 +120,10 @@ impl RowKind {
     fn role(self) -> Role {
         match self {
             Self::Object | Self::Version => Role::Object,
+            Self::ObjectHistory | Self::VersionHistory => Role::History,
             Self::Upload => Role::Upload,
             Self::Part => Role::Part,
-            Self::Layout | Self::Retired | Self::Fragment => Role::Placement,
+            Self::Layout | Self::Retired | Self::Fragment | Self::Cut => Role::Local,
             Self::Conflict | Self::Tombstone | Self::Job | Self::FailedJob | Self::Scan => Role::Service,
             Self::LedgerHead | Self::LedgerEntry | Self::LedgerHash | Self::LedgerSegment => Role::Service,
             Self::Segment => Role::Service,
@@ -122,24 +136,35 @@ impl RowKind {
         self.role() == Role::Object
     }
 
+    /// Whether the row is an object or a version that has been replaced or removed.
+    #[must_use]
+    pub fn is_history(self) -> bool {
+        self.role() == Role::History
+    }
+
+    /// Whether the rows of one object key are ordered by their version ids, newest first.
+    pub(crate) fn is_ordered_by_version(self) -> bool {
+        matches!(self, Self::Version | Self::VersionHistory)
+    }
+
     /// Whether the row may have a client's body, here or in a cold tier.
     #[must_use]
     pub fn has_body(self) -> bool {
-        matches!(self.role(), Role::Object | Role::Part)
+        matches!(self.role(), Role::Object | Role::History | Role::Part)
     }
 
     /// Whether the row's metadata is an [`ObjectMeta`](crate::ObjectMeta), which may have a key
     /// envelope.
     #[must_use]
     pub fn has_envelope(self) -> bool {
-        matches!(self.role(), Role::Object | Role::Upload | Role::Part)
+        matches!(self.role(), Role::Object | Role::History | Role::Upload | Role::Part)
     }
 
     /// Whether the row may own parts. Such a row has an object key, which it follows to another PG
     /// in a resharding.
     #[must_use]
     pub fn owns_parts(self) -> bool {
-        matches!(self.role(), Role::Object | Role::Upload)
+        matches!(self.role(), Role::Object | Role::History | Role::Upload)
     }
 
     /// Whether a backup has such rows. It has the parts of completed objects only.
@@ -155,6 +180,10 @@ pub fn is_decodable(key: &[u8], row: RowView<'_>) -> bool {
     let Some((_, kind)) = keys::bucket_and_kind(key) else { return false };
     match kind {
         RowKind::Object | RowKind::Version | RowKind::Upload | RowKind::Part => decode(row.meta).is_some(),
+        RowKind::ObjectHistory | RowKind::VersionHistory => {
+            decode(row.meta).is_some_and(|meta| meta.lifetime().removal.is_some())
+        }
+        RowKind::Cut => decode_cut(Some(row)).is_ok(),
         RowKind::Layout => Layout::decode(row.meta).is_some(),
         RowKind::Retired => decode_retired(row).is_ok(),
         RowKind::Fragment => FragmentHeader::decode(row.meta).is_some(),

@@ -2,7 +2,7 @@
 //!
 //! Segments are deleted and keys are retired on its evidence, so it must miss no row. It waits
 //! for all earlier records, fails on any row that it cannot decode, and flushes at its end.
-//! A reference can move only from an object row to a version row, which is surveyed later, or from
+//! A reference can move only to a version row or a history row, which are surveyed later, or from
 //! an upload row to an object row, which the [key fence](crate::rewrap) prevents.
 
 use std::{

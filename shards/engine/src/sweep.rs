@@ -3,8 +3,8 @@
 //! A sweep runs on the owner shard while the PG serves requests. Three rules make that safe:
 //!
 //! - A part is written only after its owner, which only ever moves forward: from an upload row to
-//!   an object row to a version row. The search reads the parts first, and then those kinds of rows
-//!   in that order, so it misses no owner that exists throughout.
+//!   an object row to a version row to a history row. The search reads the parts first, and then
+//!   those kinds of rows in that order, so it misses no owner that exists throughout.
 //! - An owner that has gone returns only if a resharding or a restore copies it again, and its
 //!   parts after it. A sweep therefore keeps every part that was written after it began.
 //! - A rollback or a backfill follows neither rule, so it ends the sweep.
@@ -259,7 +259,7 @@ fn assert_may_sweep(bucket: BucketId, state: BucketState, rows: &[Box<[u8]>]) {
     );
 }
 
-/// Returns the id of the upload whose parts an upload, object or version row owns.
+/// Returns the id of the upload whose parts an upload, object, version or history row owns.
 fn owned_upload(
     bucket: BucketId,
     row_kind: RowKind,

@@ -13,8 +13,8 @@ pub struct BucketUsage {
     pub bucket: BucketId,
     /// The number of objects that a listing would return. Noncurrent versions are excluded.
     pub objects: u64,
-    /// Bytes of all bodies as they are stored: of objects, of their older versions, and of parts
-    /// that were uploaded.
+    /// Bytes of all bodies as they are stored: of objects, of their older versions and history, and
+    /// of parts that were uploaded.
     pub body_bytes: u64,
     /// The number of noncurrent versions, without delete markers.
     pub noncurrent_versions: u64,
@@ -28,6 +28,10 @@ pub struct BucketUsage {
     pub upload_bytes: u64,
     /// The start of the hour in which the oldest of them began, in milliseconds since 1970.
     pub oldest_upload_ms: Option<u64>,
+    /// The number of objects, versions and delete markers that only windows and snapshots have.
+    pub history_objects: u64,
+    /// The bytes of their local bodies and of their parts, which `body_bytes` includes.
+    pub history_bytes: u64,
 }
 
 impl BucketUsage {
@@ -45,7 +49,9 @@ impl BucketUsage {
         let objects = of_kind(RowKind::Object);
         let versions = of_kind(RowKind::Version);
         let uploads = of_kind(RowKind::Upload);
-        let completed_bytes = objects.part_bytes.saturating_add(versions.part_bytes);
+        let history = [RowKind::ObjectHistory, RowKind::VersionHistory].map(of_kind);
+        let owners = [objects, versions].into_iter().chain(history);
+        let completed_bytes = owners.map(|it| it.part_bytes).fold(0, u64::saturating_add);
         let other_part_bytes = of_kind(RowKind::Part).part_bytes.saturating_sub(completed_bytes);
         Self {
             bucket,
@@ -58,6 +64,8 @@ impl BucketUsage {
             uploads: uploads.rows,
             upload_bytes: if uploads.rows > 0 { other_part_bytes } else { 0 },
             oldest_upload_ms: uploads.oldest_upload_ms,
+            history_objects: history_amount(history).objects,
+            history_bytes: history_amount(history).bytes,
         }
     }
 
@@ -83,8 +91,16 @@ impl BucketUsage {
         self.delete_markers = operation(self.delete_markers, other.delete_markers);
         self.uploads = operation(self.uploads, other.uploads);
         self.upload_bytes = operation(self.upload_bytes, other.upload_bytes);
+        self.history_objects = operation(self.history_objects, other.history_objects);
+        self.history_bytes = operation(self.history_bytes, other.history_bytes);
         self.oldest_upload_ms = self.oldest_upload_ms.into_iter().chain(other.oldest_upload_ms).min();
     }
+}
+
+/// Returns the number and the size of the objects in the two kinds of history rows.
+pub(crate) fn history_amount(groups: [PrefixUsage; 2]) -> Amount {
+    let amounts = groups.map(|it| Amount { bytes: it.body_bytes.saturating_add(it.part_bytes), objects: it.rows });
+    amounts[0].plus(amounts[1])
 }
 
 /// Returns the usage of each bucket, given the sorted sums of all key prefixes.

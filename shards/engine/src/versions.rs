@@ -26,6 +26,7 @@ use crate::{
     outbox::{ChangeCommit, ChangeKind, ObjectChange},
     precondition::WriteCondition,
     quota::ReservationGuard,
+    rewrite::RowLocator,
     sequenced::SequencedRow,
 };
 
@@ -226,6 +227,14 @@ impl<E: Env> Engine<E> {
         let mut keys: Vec<&[u8]> = changes.iter().map(Change::key).collect();
         keys.push(&row_key);
         let _held = self.0.store.resolve(locator.pg, &keys).await?;
+        let mut history = None;
+        if change.is_creation_or_removal() && self.history().needs_plan(locator.pg, locator.bucket) {
+            let replaced = change.replaced.map(|meta| RowLocator::of_version(locator, meta).row);
+            history = self.history().plan_write(locator.pg, locator.bucket, replaced.as_slice()).await?;
+        }
+        if change.takes_over_body && history.is_some() {
+            return Ok(None);
+        }
         if self.versioning(locator.bucket, mode) != mode {
             return Ok(None);
         }
@@ -236,7 +245,7 @@ impl<E: Env> Engine<E> {
         if !self.is_newest(locator.pg, &row_key, current) {
             return Ok(None);
         }
-        Ok(Some(self.commit_change(changes, &[change])?))
+        Ok(Some(self.commit_change(changes, &[change.planned(history.as_deref())])?))
     }
 
     /// Covers the key with a delete marker that belongs to `owner`. Returns `None` if `current` or

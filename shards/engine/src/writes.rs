@@ -119,8 +119,10 @@ impl<E: Env> Engine<E> {
         let row_key = keys::object(locator.bucket, &locator.key);
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
         let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
+        let history = self.history().plan_write(locator.pg, locator.bucket, &[&row_key]).await?;
         let mode = self.versioning(locator.bucket, Versioning::Off);
         if mode != Versioning::Off {
+            drop(history);
             return Box::pin(self.put_version_reserved(locator, meta, body, (condition, mode), reservation))
                 .await;
         }
@@ -137,7 +139,8 @@ impl<E: Env> Engine<E> {
         };
         let put = Change::Put { key: row_key, meta: codec::encode(&meta), body };
         let change = ObjectChange::created(locator, &meta).overwriting(newest.meta.as_ref());
-        let commit = self.commit_change(vec![put], &[change])?;
+        let commit = self.commit_change(vec![put], &[change.planned(history.as_deref())])?;
+        drop(history);
         // A change of the tags may need the body before it is in the log.
         if let Some((id, bytes)) = cached {
             self.cache().borrow_mut().put(id, bytes);
@@ -179,8 +182,10 @@ impl<E: Env> Engine<E> {
         let _in_flight = self.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
+        let history = self.history().plan_write(locator.pg, locator.bucket, &[&row_key]).await?;
         let mode = self.versioning(locator.bucket, Versioning::Off);
         if mode != Versioning::Off {
+            drop(history);
             let (version, owner) = (VersionSelector::Current, Box::default());
             let call = DeleteVersion { locator, condition, version, mode, bypass: false, owner };
             return Box::pin(self.delete_version(call)).await;
@@ -202,7 +207,10 @@ impl<E: Env> Engine<E> {
         self.assert_unversioned(locator.bucket);
         let hlc = self.0.store.next_hlc();
         let removal = ObjectChange::new(&locator, &meta, ChangeKind::Removed(None));
-        self.commit_change(vec![Change::Delete { key: row_key }], &[removal])?.wait().await?;
+        let commit = self
+            .commit_change(vec![Change::Delete { key: row_key }], &[removal.planned(history.as_deref())])?;
+        drop(history);
+        commit.wait().await?;
         self.emit_deleted(&locator, None, hlc, false);
         Ok(Deleted { existed: true, version: None, is_delete_marker: false })
     }
@@ -251,7 +259,7 @@ impl<E: Env> Engine<E> {
                 ControlFlow::Break(())
             });
             scan.await?;
-            if !empty {
+            if !empty || Box::pin(self.history().has_needed_rows(pg, call.bucket)).await? {
                 return Ok(false);
             }
         }

@@ -14,6 +14,7 @@ pub mod bucket_replication;
 mod eviction;
 pub mod frames;
 mod garbage;
+pub mod history;
 pub mod lifecycle;
 pub mod outbox;
 mod pinned_version;

@@ -1,5 +1,6 @@
 //! Opens a version for background work that reads its bodies.
 
+use stria_base::history::AsOf;
 use stria_engine::{
     EngineError,
     calls::{FindPart, FoundBody, FoundPart, Lookup, ObjectLocator, ReadRange},
@@ -28,7 +29,7 @@ impl<E: Env> PinnedVersion<E> {
         Self { locator: locator.clone(), meta, parts: Vec::new(), body: FoundBody::None, _pin: None }
     }
 
-    /// Opens a version that is no delete marker.
+    /// Opens a version that is no delete marker, in the present or in the state `as_of`.
     ///
     /// # Errors
     /// Those of [`Lookup`] and [`FindPart`].
@@ -36,9 +37,10 @@ impl<E: Env> PinnedVersion<E> {
         gateway: &PgClient<E>,
         locator: &ObjectLocator,
         version: VersionSelector,
+        as_of: Option<AsOf>,
     ) -> Result<Self, EngineError> {
         let lookup = Lookup { locator: locator.clone(), version, body: true, range: ReadRange::All };
-        let found = gateway.call(locator.pg, lookup).await?;
+        let found = gateway.look_up(lookup, as_of).await?;
         let pin = PinGuard::for_lookup(gateway, locator.pg, &found);
         let mut parts = Vec::new();
         if let Some(table) = &found.meta.parts {
@@ -72,7 +74,7 @@ impl<E: Env> PinnedVersion<E> {
         let locator = &self.locator;
         let Some((table, &(number, _))) = self.meta.parts.as_ref().zip(self.parts.get(index)) else {
             let whole = FoundPart { meta: self.meta.clone(), body: self.body.clone() };
-            return Ok((whole, locator.rows(self.meta.version.map(|version| version.id))));
+            return Ok((whole, locator.rows(&self.meta)));
         };
         let find = FindPart { locator: locator.clone(), id: table.id, number, range: ReadRange::All };
         Ok((gateway.call(locator.pg, find).await?, vec![keys::part(locator.bucket, table.id, number)]))

@@ -434,7 +434,8 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
             let open = match &opened {
                 Some(open) => open,
                 None => &*opened.insert(
-                    PinnedVersion::find(gateway, &locator, VersionSelector::of(version.meta.version)).await?,
+                    PinnedVersion::find(gateway, &locator, VersionSelector::of(version.meta.version), None)
+                        .await?,
                 ),
             };
             // A null version may have been replaced. Its parts would still pass the

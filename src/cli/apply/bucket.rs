@@ -9,7 +9,7 @@ use stria_migrate::public_access_block;
 use stria_s3::config::tree::Element;
 
 use super::{
-    ApplyProgress, Grants, Result, is_transient,
+    ApplyProgress, Grants, Result, history, is_transient,
     restrictions::{add_denials, may_widen},
     send, unless,
 };
@@ -218,6 +218,8 @@ impl<'a> OwnedBucket<'a> {
             let put = Request::new("PUT", "/minio/admin/v3/set-bucket-quota").query("bucket", &bucket.name);
             run.record("bucket", &bucket.name, false, send(client, put.body(quota)));
         }
+        run.record("bucket", &bucket.name, false, history::apply_window(client, bucket));
+        run.record("bucket", &bucket.name, false, history::apply_schedule(client, bucket));
         grants
     }
 }

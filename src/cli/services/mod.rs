@@ -1,5 +1,5 @@
-//! The commands `stria remote`, `queue`, `changes`, `inventory`, `replication`, `site`, `kms` and
-//! `tier`.
+//! The commands `stria remote`, `queue`, `changes`, `inventory`, `replication`, `site`, `kms`,
+//! `tier`, `snapshot` and `history`.
 //!
 //! They call the management routes below `/-/v1/` of the S3 port. With `--json` they print the
 //! server's response unchanged.
@@ -17,9 +17,11 @@ macro_rules! table {
 }
 
 pub mod bucket;
+pub mod history;
 pub mod kms;
 pub mod remote;
 pub mod site;
+pub mod snapshot;
 pub mod tier;
 
 use std::{process::ExitCode, time::Duration};
@@ -33,14 +35,15 @@ use stria_api::{client::ApiClient, routes::Call};
 use crate::{
     flags::{OnS3, Verbs},
     iam::IamError,
-    output::{Outcome, Report},
+    output::{Format, Outcome, Report},
+    target::Target,
 };
 
 /// The wait for a call that takes as long as a remote or a backlog needs.
 const LONG_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 
 /// Hints for the server's error codes.
-const HINTS: [(&str, &str); 8] = [
+const HINTS: [(&str, &str); 10] = [
     ("NoSuchTier", "`stria tier list` shows the tiers"),
     (
         "TierInUse",
@@ -53,6 +56,8 @@ const HINTS: [(&str, &str); 8] = [
     ("NoSuchConfiguration", "`aws s3api list-bucket-inventory-configurations` shows the ids"),
     ("NoSuchRemote", "`stria remote list` shows the remotes"),
     ("NoSuchSite", "`stria site list` shows the sites"),
+    ("NoSuchSnapshot", "`stria snapshot list BUCKET` shows the snapshots"),
+    ("WiderAccess", "check who may read them, and then pass --allow-wider-access"),
 ];
 
 /// A command of this module with the verbs `V`.
@@ -63,16 +68,25 @@ pub fn run<V: Subcommand>(
     command: ServiceCommand<V>,
     work: fn(V, &mut Services) -> Result<Report, IamError>,
 ) -> Outcome<ExitCode> {
-    command.run(|args, target| {
-        work(args.verb, &mut Services(target.client(1)?)).map_err(|error| {
-            match HINTS.iter().find(|(code, _)| error.is(code)) {
-                Some((_, hint)) if !error.to_string().contains("hint:") => {
-                    format!("{error}\nhint: {hint}").into()
-                }
-                _ => error.into(),
-            }
-        })
+    run_with_context(command, |verb, services, _, _| work(verb, services))
+}
+
+/// Like [`run`], for work that also calls the admin port, or prints before it ends.
+pub fn run_with_context<V: Subcommand>(
+    command: ServiceCommand<V>,
+    work: impl FnOnce(V, &mut Services, &Target, Format) -> Result<Report, IamError>,
+) -> Outcome<ExitCode> {
+    command.run_with_format(|args, target, format| {
+        work(args.verb, &mut Services(target.client(1)?), target, format).map_err(with_hint)
     })
+}
+
+/// Adds the hint for the error's code, unless it has one.
+pub fn with_hint(error: IamError) -> Box<dyn std::error::Error> {
+    match HINTS.iter().find(|(code, _)| error.is(code)) {
+        Some((_, hint)) if !error.to_string().contains("hint:") => format!("{error}\nhint: {hint}").into(),
+        _ => error.into(),
+    }
 }
 
 /// Calls the routes of the S3 port for a command.

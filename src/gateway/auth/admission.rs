@@ -15,7 +15,7 @@ use super::{
     Target, authenticate_api_call, bearer,
     request::Request,
     required_access,
-    services::{PeerSite, authenticate_site, check_operator, check_remote, signing_name},
+    services::{PeerSite, authenticate_site, check_action, check_operator, check_remote, signing_name},
 };
 use crate::{
     conn::{body::Body, rate_limit, reply::ReplyTo},
@@ -123,6 +123,16 @@ pub async fn admit_route<'a>(
         (Access::Remote, None) => check_remote(&request, MANAGE_REMOTE, parameters.get("remote"))?,
         (Access::Bucket(op), None) => {
             super::check(&request, request.bucket()?, required_access::of(op), &Target::BUCKET)?;
+        }
+        (Access::History, None) => {
+            super::check(&request, request.bucket()?, required_access::LIST_HISTORY, &Target::BUCKET)?;
+        }
+        (Access::OwnBucket(action), None) => {
+            let bucket = request.bucket()?;
+            if !request.owns(bucket) {
+                return Err(ErrorCode::AccessDenied.into());
+            }
+            check_action(&request, action, &format!("arn:aws:s3:::{}", bucket.name))?;
         }
         // These depend on what the handler finds, or on the body.
         (Access::EachRemote(_) | Access::Effects, None) => {}

@@ -90,6 +90,10 @@ fn evaluate(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target
     if relies_on_acl {
         request.to.note(|subject| subject.requires_acl(bucket));
     }
+    if request.as_of.is_some() && decision == Decision::Allowed {
+        let history = if target.key.is_some() { required_access::READ_HISTORY } else { required_access::LIST_HISTORY };
+        return explained(request, bucket, history, target).decision;
+    }
     decision
 }
 
@@ -464,13 +468,13 @@ pub async fn look_up(
     let mut target = Target { key: std::str::from_utf8(&key).ok(), version, ..Target::BUCKET };
     let is_object_read = matches!(request.route.op(), Op::GetObject | Op::HeadObject);
     let mut local = None;
-    if is_object_read && consistency::read_level(request, bucket)? == ReadConsistency::One {
+    if is_object_read && consistency::read_level(request, bucket)? == ReadConsistency::One && request.as_of.is_none() {
         let _storage = state.env.stopwatch().during(Phase::Storage);
         local = Box::pin(stria_pg::Levels(&state.gateway).lookup_on_replica(&lookup)).await;
     }
     let found = match local {
         Some(found) => Ok(found),
-        None => state.call(pg, lookup).await,
+        None => request.look_up(lookup).await,
     };
     match found {
         Ok(found) => {

@@ -4,10 +4,11 @@ use std::{net::IpAddr, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use stria_accounts::Identity;
-use stria_base::{BucketId, ids::pg_of};
+use stria_base::{BucketId, history::AsOf, ids::pg_of};
 use stria_bucket::{ANONYMOUS_ID, events::EventName};
 use stria_engine::{
-    calls::{ObjectLocator, UploadLocator},
+    EngineError,
+    calls::{Found, Lookup, LookupAsOf, ObjectLocator, UploadLocator},
     keys::UploadId,
     object::VersionSelector,
     outbox::Cause,
@@ -46,6 +47,9 @@ pub struct Request<'a> {
     pub signer: Option<Admitted<'a>>,
     /// The bucket that the request names; `None` when it does not exist.
     pub named_bucket: Option<&'a Arc<Bucket>>,
+    /// The past state that the request reads, as through the alias of a snapshot. Reading it needs
+    /// further permissions.
+    pub as_of: Option<AsOf>,
     /// Tags from the request's body or from the copied object; `None` until they are known. Tags in
     /// a header of the request are not here, but parsed where they are needed.
     pub tags: Option<&'a TagSet>,
@@ -80,6 +84,7 @@ impl<'a> Request<'a> {
             identities,
             signer,
             named_bucket,
+            as_of: None,
             tags,
             peer,
             tls_version,
@@ -102,6 +107,17 @@ impl<'a> Request<'a> {
     /// `NoSuchBucket`
     pub fn bucket_named(&self, name: &str) -> Result<Arc<Bucket>, S3Error> {
         self.state.bucket(name).ok_or_else(|| no_such_bucket(name))
+    }
+
+    /// Looks up a version in the state that the request reads, without authorizing that.
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub async fn look_up(&self, lookup: Lookup) -> Result<Found, EngineError> {
+        match self.as_of {
+            Some(as_of) => Box::pin(self.state.call(lookup.locator.pg, LookupAsOf { lookup, as_of })).await,
+            None => self.state.call(lookup.locator.pg, lookup).await,
+        }
     }
 
     /// Returns the caller, for reauthorization when a queued change starts.

@@ -17,6 +17,10 @@ const fn owner(actions: &'static [Action]) -> RequiredAccess {
 pub const LIST: RequiredAccess = want(Needs::Bucket(Permission::Read), &[ListBucket]);
 /// Listing the versions in a bucket, which include those of deleted keys.
 pub const LIST_VERSIONS: RequiredAccess = want(Needs::Bucket(Permission::Read), &[ListBucketVersions]);
+/// The further permission to list a past state of a bucket.
+pub const LIST_HISTORY: RequiredAccess = want(Needs::History, &[ListBucketVersions]);
+/// The further permission to read an object of a past state.
+pub const READ_HISTORY: RequiredAccess = want(Needs::History, &[GetObjectVersion]);
 /// Permission to read an object.
 pub const READ: RequiredAccess = want(Needs::Object(Permission::Read), &[GetObject]);
 /// Permission to read the tags of an object.

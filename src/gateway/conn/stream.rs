@@ -62,7 +62,7 @@ impl ObjectStream {
             FoundBody::None | FoundBody::Parts | FoundBody::Tiered => (Source::Bytes(Bytes::new()), 0),
             FoundBody::Bytes(bytes) => (Source::Bytes(bytes.clone()), found.meta.size),
             FoundBody::Extents(body) => {
-                let rows = || locator.rows(found.meta.version.map(|version| version.id));
+                let rows = || locator.rows(&found.meta);
                 let body = BodySource::new(&state.gateway, body.clone(), locator.pg, rows);
                 (Source::Stored(BodyReader::new(body, keys.as_ref(), start..end)), found.meta.size)
             }

@@ -249,6 +249,8 @@ pub struct CoreState {
     pub stopping: Cell<bool>,
     /// Set when shutdown has stopped waiting for requests. Object copies in progress then abort.
     pub is_over: Cell<bool>,
+    /// The time from which a refusal may sum the history of its bucket again, in nanoseconds.
+    pub next_history_sum_ns: Cell<u64>,
     /// Notifies tasks when `stopping` is set.
     pub stop: Notify,
     /// Notifies tasks when `snapshot` has been replaced.

@@ -18,6 +18,7 @@ pub mod quota_reservation;
 pub mod receipt;
 pub mod remotes;
 mod site_proxy;
+pub mod snapshot;
 mod write_all;
 
 use std::{pin::Pin, rc::Rc};
@@ -158,7 +159,7 @@ async fn handle_s3(
     *operation = Some(route.op());
     to.note(|subject| subject.names(&route));
     state.counters.hot_spots.note_key(state.env.runtime().now_ns(), &route);
-    let bucket = route.bucket.as_deref().and_then(|name| state.bucket(name));
+    let (bucket, as_of) = route.bucket.as_deref().and_then(|name| snapshot::resolve(state, name)).unzip();
     to.set_cors(bucket::cors::of_request(state, bucket.as_deref(), head));
     let identities = state.identities_with(token_of(sent).as_deref());
     state.env.stopwatch().enter(Phase::Auth);
@@ -185,6 +186,7 @@ async fn handle_s3(
         payload,
         signer,
         named_bucket: bucket.as_ref(),
+        as_of: as_of.flatten(),
         peer,
         tls_version,
         proxied_signature,
@@ -195,6 +197,10 @@ async fn handle_s3(
             reply.held = reply.held.or_else(|| body.take_held());
             let done = body.drain().await;
             Outcome::Reply(reply, done)
+        }
+        Err(Failure::Error(error)) if snapshot::is_lack_of_space(&error) => {
+            let error = Box::pin(snapshot::explain_lack_of_space(&request, error)).await;
+            refused(&mut body, error.into()).await
         }
         Err(failure) => refused(&mut body, refusal(failure)).await,
     }
@@ -240,6 +246,7 @@ fn check_not_held(request: &Request<'_>) -> Result<(), S3Error> {
 
 async fn dispatch(request: &Request<'_>, body: &mut Body<'_>, is_proxied: bool) -> Result<Reply, Failure> {
     // Authorize before validating, so that error messages reveal nothing to unauthorized callers.
+    snapshot::check_operation(request)?;
     auth::authorize(request)?;
     request.state.env.stopwatch().enter(Phase::Work);
     stria_s3::minio::check_headers(request.head, request.route.op())?;
@@ -247,7 +254,9 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>, is_proxied: bool) 
     if !is_proxied {
         stria_s3::parameters::check(request.head, request.route)?;
     }
+    // Snapshots are local to their site.
     if request.state.snapshot.borrow().services.sites.is_some()
+        && request.as_of.is_none()
         && let Some(reply) = Box::pin(site_proxy::route(request, body)).await?
     {
         return Ok(reply);
@@ -262,7 +271,7 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>, is_proxied: bool) 
     }
     let pgs_at_all = write_all::begin(request)?;
     let mut reply = match run(request, body).await {
-        Err(failure) if request.state.shared.services.config.proxies_misses => {
+        Err(failure) if request.state.shared.services.config.proxies_misses && request.as_of.is_none() => {
             return Box::pin(site_proxy::retry_miss(request, body, failure)).await;
         }
         result => result?,

@@ -164,8 +164,8 @@ fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
     };
     let mut text = format!("The quota of {quota} is {limit} {what}, of which {taken} are used.");
     if are_bytes {
-        text += " This includes noncurrent versions and the parts of incomplete multipart uploads, \
-                 which `stria bucket list` shows.";
+        text += " This includes noncurrent versions, history and the parts of incomplete multipart \
+                 uploads, which `stria bucket list` shows.";
     }
     S3Error::new(ErrorCode::QuotaExceeded, text)
 }

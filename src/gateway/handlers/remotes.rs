@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use stria_api::remotes::{OnFull, RemoteSettings};
 use stria_meta::{
     Command, MetaError,
-    services::{BucketGrant, Remote, ServiceChange, ServiceError, Tier},
+    services::{BucketGrant, Remote, ServiceChange, HistoryError, ServiceError, Tier},
 };
 use stria_remote::{Client, RemoteError, RemoteErrorKind, RemoteKind};
 use stria_s3::{ErrorCode, S3Error, config::acl::Directory};
@@ -53,6 +53,9 @@ pub fn refusal(error: &MetaError) -> S3Error {
         MetaError::Service(ServiceError::TierChanged) => ErrorCode::OperationAborted,
         MetaError::Service(ServiceError::NoSuchSite) => ErrorCode::NoSuchSite,
         MetaError::Service(ServiceError::Conflict(_) | ServiceError::NotPrimary) => ErrorCode::SiteConflict,
+        MetaError::History(HistoryError::NoSuchSnapshot) => ErrorCode::NoSuchSnapshot,
+        MetaError::History(HistoryError::SnapshotExists) => ErrorCode::SnapshotExists,
+        MetaError::History(HistoryError::Busy) => ErrorCode::SlowDown,
         _ => ErrorCode::InvalidRequest,
     };
     S3Error::new(code, error.to_string())

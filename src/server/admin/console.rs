@@ -65,6 +65,7 @@ const FILES: &[(&str, &str)] = embed![
     "lib/dom.js",
     "lib/form.js",
     "lib/format.js",
+    "lib/history.js",
     "lib/icons.js",
     "lib/merkle.js",
     "lib/metrics.js",
@@ -78,6 +79,7 @@ const FILES: &[(&str, &str)] = embed![
     "lib/widgets.js",
     "lib/xml.js",
     "pages/access-check.js",
+    "pages/bucket-history.js",
     "pages/bucket-rules.js",
     "pages/bucket-settings.js",
     "pages/buckets.js",
@@ -95,6 +97,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/policies.js",
     "pages/replication.js",
     "pages/sign-in.js",
+    "pages/snapshot.js",
     "pages/undo.js",
 ];
 

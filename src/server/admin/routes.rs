@@ -338,6 +338,8 @@ pub(super) async fn usage(state: &AdminState) -> Response {
             bytes: usage.body_bytes,
             noncurrent_versions: usage.noncurrent_versions,
             noncurrent_bytes: usage.noncurrent_bytes,
+            history_objects: usage.history_objects,
+            history_bytes: usage.history_bytes,
             uploads: usage.uploads,
             upload_bytes: usage.upload_bytes,
             has_abandoned_uploads: abort.is_none() && usage.has_upload_older_than_a_day(now_ms),

@@ -161,6 +161,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         events: CountingSink::default(),
         stopping: Cell::new(false),
         is_over: Cell::new(false),
+        next_history_sum_ns: Cell::new(0),
         stop: Notify::default(),
         snapshot_installed: Notify::default(),
         rates: RateTokens::default(),

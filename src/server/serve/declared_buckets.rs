@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use stria_config::{BucketFeature, Config, public_policy};
 use stria_gateway::{context::services::automatic_bucket_pgs, handlers::object::object_lock};
-use stria_meta::{CLOSED_CONFIGS, Command, Consensus, ControlError, MetaError, bucket_ids};
+use stria_meta::{
+    CLOSED_CONFIGS, Command, Consensus, ControlError, MetaError, Snapshot, bucket_ids,
+    services::HistoryChange,
+};
 use stria_peer::clock;
 use stria_s3::config::settings::POLICY;
 
@@ -33,6 +36,26 @@ fn settings_of(bucket: &str, features: &[BucketFeature]) -> Vec<(&'static str, S
     }
     settings.extend(public_policy(bucket, features).map(|policy| (POLICY, policy)));
     settings
+}
+
+/// Returns the `declared` settings, preceded by those that every new bucket gets.
+fn with_defaults(
+    config: &Config,
+    declared: Vec<(&'static str, String)>,
+) -> impl Iterator<Item = (String, String)> {
+    let is_public = declared.iter().any(|(setting, _)| *setting == POLICY);
+    let defaults = CLOSED_CONFIGS
+        .into_iter()
+        .filter(move |(setting, _)| config.buckets_closed && !(is_public && *setting == "publicAccessBlock"))
+        .map(|(setting, text)| (setting, text.to_owned()));
+    defaults.chain(declared).map(|(setting, text)| (setting.to_owned(), text))
+}
+
+/// Returns the declared window of new buckets, unless it is stored. The declarations are applied
+/// only once the server runs, which is too late for the buckets of this module.
+fn unapplied_default_window_ms(config: &Config, snapshot: &Snapshot) -> Option<u64> {
+    let window_ms = config.setup.default_window_s?.saturating_mul(1000);
+    (window_ms != snapshot.history.default_window_ms).then_some(window_ms)
 }
 
 /// Creates the missing buckets for the canonical id `owner`, in a store with `pg_count` PGs.
@@ -67,22 +90,21 @@ pub(super) fn create(
             tracing::warn!(bucket = %name, "linked sites do not create declared buckets; use CreateBucket");
             continue;
         }
-        let is_public = declared.iter().any(|(setting, _)| *setting == POLICY);
-        let defaults = CLOSED_CONFIGS
-            .into_iter()
-            .filter(|(setting, _)| config.buckets_closed && !(is_public && *setting == "publicAccessBlock"))
-            .map(|(setting, text)| (setting, text.to_owned()));
         let command = Command::CreateBucket {
             name: name.clone(),
             owner: owner.to_owned(),
             region: config.region.clone(),
             pgs: config.bucket_pgs.unwrap_or(automatic_bucket_pgs(&snapshot)).min(pg_count),
-            configs: defaults.chain(declared).map(|(setting, text)| (setting.to_owned(), text)).collect(),
+            configs: with_defaults(config, declared).collect(),
             creator: None,
             now_ms: clock::now_ms(),
         };
+        let window_ms = unapplied_default_window_ms(config, &snapshot);
         loop {
             let create = async {
+                if let Some(window_ms) = window_ms {
+                    consensus.propose(HistoryChange::SetDefaultWindow(window_ms).into()).await?;
+                }
                 if needs_gap {
                     let last = bucket_ids::end_of_gap(&snapshot, stria_datadir::random_uuid() as u64);
                     consensus.propose(Command::SkipBucketIds { last }).await?;

@@ -9,7 +9,7 @@ use stria_env::Env;
 use stria_gateway::context::CoreState;
 use stria_meta::{
     Command, Snapshot,
-    services::{ServiceChange, ledger_name_repairs, removal_fence_lift},
+    services::{ServiceChange, ledger_name_repairs, removal_fence_lift, snapshot_repairs},
 };
 
 /// The time without progress after which a request counts as dead, in nanoseconds.
@@ -23,6 +23,7 @@ fn repairs(snapshot: &Snapshot, has_lease: bool) -> Vec<Command> {
     }
     let mut repairs = ledger_name_repairs(snapshot);
     repairs.extend(removal_fence_lift(&snapshot.services).map(ServiceChange::Rewrap).map(Command::from));
+    repairs.extend(snapshot_repairs(snapshot));
     repairs
 }
 

@@ -5,7 +5,7 @@
 use std::{ops::Deref, rc::Rc};
 
 use bytes::Bytes;
-use stria_base::{Amount, limits::INLINE_BYTES_MAX};
+use stria_base::{Amount, history::AsOf, limits::INLINE_BYTES_MAX};
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
@@ -83,7 +83,17 @@ impl OpenVersion {
         locator: &ObjectLocator,
         version: VersionSelector,
     ) -> Result<Self, EngineError> {
-        let pinned = PinnedVersion::find(&state.gateway, locator, version).await?;
+        Self::find_as_of(state, locator, version, None).await
+    }
+
+    /// Like [`Self::find`], in the present or in the state `as_of`.
+    pub(super) async fn find_as_of(
+        state: &Rc<CoreState>,
+        locator: &ObjectLocator,
+        version: VersionSelector,
+        as_of: Option<AsOf>,
+    ) -> Result<Self, EngineError> {
+        let pinned = PinnedVersion::find(&state.gateway, locator, version, as_of).await?;
         Ok(Self { state: state.clone(), pinned })
     }
 

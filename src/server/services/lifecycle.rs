@@ -207,11 +207,11 @@ pub(crate) fn active_rules(bucket: &Bucket) -> Option<&Lifecycle> {
 
 /// Whether this host may act on lifecycle rules. Without its metadata lease the rules may have been
 /// removed, and a host with a wrong clock leaves expiry to the others.
-fn may_expire(state: &CoreState) -> bool {
+pub(super) fn may_expire(state: &CoreState) -> bool {
     state.shared.lease.allows_writes() && !clock::is_wrong() && !state.stopping.get()
 }
 
-fn is_deletion_paused(state: &CoreState, pg: PgId) -> bool {
+pub(super) fn is_deletion_paused(state: &CoreState, pg: PgId) -> bool {
     state.snapshot.borrow().cluster.is_deletion_paused(pg)
 }
 

@@ -1,5 +1,5 @@
-//! Background services: lifecycle rules, cold tiers, notifications, replication, sites, reports
-//! and rewrapping, and their management API below `/-/v1/`. See docs/internals/services.md.
+//! Background services: lifecycle rules, snapshots, cold tiers, notifications, replication, sites,
+//! reports and rewrapping, and their management API below `/-/v1/`. See docs/internals/services.md.
 //!
 //! Everything here runs on the data cores. Sockets to other systems and compression belong to the
 //! service thread.
@@ -9,6 +9,7 @@ mod api;
 mod bodies;
 mod bucket_replication;
 mod courier;
+mod history;
 mod inventory;
 pub(crate) mod lifecycle;
 mod notify;
@@ -48,6 +49,8 @@ pub fn start_on_shard(state: &Rc<ShardState>, share_percent: u32) {
     state.maintenance.scheduler().add(tier::TierJob::new(state.clone(), throttle, schedule));
     Runner::start(&state.router, courier::ServiceCourier::new(state.clone()));
     state.maintenance.scheduler().add(inventory::InventoryJob::new(state.clone()));
+    state.maintenance.scheduler().add(history::CollectionJob::new(state.clone(), throttle));
+    state.maintenance.scheduler().add(history::ScheduleJob::new(state.clone()));
     state.maintenance.scheduler().add(sites::SiteRowExpiry::new(state.clone()));
 }
 

@@ -31,7 +31,7 @@ pub(super) fn check_stored_here(state: &CoreState, bucket: &Bucket) -> Result<()
         true => Ok(()),
         false => Err(S3Error::new(
             ErrorCode::InvalidBucketState,
-            "The objects of the destination bucket stay at another site.",
+            "The objects of the bucket stay at another site.",
         )),
     }
 }

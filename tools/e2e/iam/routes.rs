@@ -67,6 +67,8 @@ fn actions_of(access: Access) -> Vec<&'static str> {
         Access::Lock => vec![USE_LOCK],
         Access::Remote => vec![MANAGE_REMOTE],
         Access::EachRemote(actions) => actions.to_vec(),
+        Access::History => vec!["s3:ListBucketVersions"],
+        Access::OwnBucket(action) => vec![action],
         Access::Bucket(op) => {
             stria_gateway::auth::required_access::of(op).actions.iter().map(|it| &*it.name().leak()).collect()
         }

@@ -10,7 +10,7 @@ use stria_harness::{
 };
 
 /// Returns the present second, once it is over.
-fn mark_time() -> String {
+pub fn mark_time() -> String {
     let second = now();
     wait_for("the next second", || (now() > second).then_some(()));
     String::from_utf8_lossy(&stria_base::date::format_iso_ms(second * 1000)).into_owned()
@@ -32,7 +32,8 @@ fn describe(connection: &mut Connection, path: &str) -> Option<Vec<String>> {
     (response.status != 404).then(|| [&headers[..], &[md5_hex(&response.expect(200).body)]].concat())
 }
 
-fn counts(report: &Value) -> [u64; 3] {
+/// Returns the numbers of restored, deleted and unchanged keys.
+pub fn counts(report: &Value) -> [u64; 3] {
     ["restored", "deleted", "unchanged"].map(|name| report[name].as_u64().expect("a count"))
 }
 
@@ -77,12 +78,10 @@ fn undo_restores_content_and_metadata_and_can_be_undone() {
 }
 
 #[test]
-fn undo_needs_versioning_and_the_permissions_of_its_effects() {
+fn undo_needs_versioning_or_a_window_and_the_permissions_of_its_effects() {
     let store = Store::start(&["--create-bucket=plain", "--create-bucket=docs:versioned"]);
-    assert!(store.try_run(ROOT, "undo plain --to 1h").unwrap_err().contains("not enabled"));
-    let narrow = store.new_key("user add bob --can all:docs");
-    assert!(store.try_run(narrow, "undo docs --to 1h").unwrap_err().contains("s3:GetBucketVersioning"));
-    let user = store.new_key("user add ann --policy readwrite");
+    assert!(store.try_run(ROOT, "undo plain --to 1h").unwrap_err().contains("undelete window"));
+    let user = store.new_key("user add ann --can all:docs");
     let versions =
         ["open", "secret", "frozen"].map(|key| store.version_of(put(&format!("/docs/{key}"), "old")));
     let time = mark_time();

@@ -1,8 +1,8 @@
 //! The few facts about a row by which the store counts it.
 //!
 //! This is the only place where the store looks into metadata. It reads the fixed-size fields of
-//! object, version, upload and part rows (docs/internals/format/rows.md), because only the store
-//! sees every row come and go: at startup, on replicas, and in backfills.
+//! object, version, history, upload and part rows (docs/internals/format/rows.md), because only the
+//! store sees every row come and go: at startup, on replicas, and in backfills.
 
 use crate::index::{key_usage::PrefixUsage, packed::RowView};
 
@@ -11,6 +11,8 @@ const OBJECT: u8 = 1;
 const VERSION: u8 = 2;
 const UPLOAD: u8 = 3;
 const PART: u8 = 4;
+const OBJECT_HISTORY: u8 = 0x19;
+const VERSION_HISTORY: u8 = 0x1a;
 
 const HEAD_BYTES: usize = 38;
 const FORMAT: u8 = 1;
@@ -38,7 +40,7 @@ pub(crate) fn summarize(key: &[u8], row: &RowView<'_>) -> PrefixUsage {
     let number_at = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("8 bytes"));
     let size = number_at(SIZE_AT);
     match key.get(KIND_AT).copied() {
-        Some(kind @ (OBJECT | VERSION)) => {
+        Some(kind @ (OBJECT | VERSION | OBJECT_HISTORY | VERSION_HISTORY)) => {
             if has(VERSIONED) && !has(DELETE_MARKER) {
                 usage.versions = 1;
                 usage.version_bytes = size;

@@ -163,9 +163,12 @@ impl<E: Env> Volume<E> {
 /// The kinds of rows (the ninth byte of the key) that a deletion may add: outbox rows and
 /// tombstones. They are admitted like deletions, and their writer keeps them few on a full volume.
 const BOOKKEEPING_KINDS: std::ops::RangeInclusive<u8> = 0x10..=0x13;
+/// The kind of cut rows. A PG has one for each bucket at most, and a backup of a full store needs it.
+const CUT_KIND: u8 = 0x1b;
 
 fn adds_data(change: &Change) -> bool {
-    let is_bookkeeping = |key: &[u8]| key.get(8).is_some_and(|kind| BOOKKEEPING_KINDS.contains(kind));
+    let is_bookkeeping =
+        |key: &[u8]| key.get(8).is_some_and(|kind| BOOKKEEPING_KINDS.contains(kind) || *kind == CUT_KIND);
     matches!(change, Change::Put { key, .. } if !is_bookkeeping(key))
 }
 

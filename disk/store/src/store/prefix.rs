@@ -38,6 +38,15 @@ fn pending_under<'a>(
 }
 
 impl<E: Env> Store<E> {
+    /// Returns false only if the PG has no visible row in the [group](crate::GROUP_BYTES) of `key`.
+    #[must_use]
+    #[inline]
+    pub fn may_have_rows(&self, pg: PgId, key: &[u8]) -> bool {
+        let state = self.pg(pg).borrow();
+        // The rows of a PG are not counted until its runs have been loaded.
+        state.unread.is_some() || state.usage.of(key).rows > 0
+    }
+
     /// Like [`Store::scan_rows`], for the keys that start with `prefix` and are not below `from`.
     ///
     /// # Errors

@@ -134,6 +134,12 @@ impl<E: Env> Store<E> {
         self.pg(pg).borrow().usage.sums.clone()
     }
 
+    /// Like [`Store::usage_in_pg`], for the key prefix of `key`.
+    #[must_use]
+    pub fn usage_of_group(&self, pg: stria_base::PgId, key: &[u8]) -> PrefixUsage {
+        self.pg(pg).borrow().usage.of(key)
+    }
+
     /// The number of rows in one PG of this shard.
     #[must_use]
     pub fn rows_in_pg(&self, pg: stria_base::PgId) -> u64 {

@@ -19,6 +19,11 @@ pub const USE_LOCK: &str = "stria:UseLock";
 pub const MANAGE_REMOTE: &str = "stria:ManageRemote";
 /// The action that allows naming a remote in a bucket's configuration.
 pub const USE_REMOTE: &str = "stria:UseRemote";
+/// The action that allows taking a snapshot of a bucket.
+pub const CREATE_SNAPSHOT: &str = "stria:CreateSnapshot";
+/// The action that allows changing a bucket's undelete window and schedule, deleting its snapshots,
+/// and purging its history.
+pub const MANAGE_HISTORY: &str = "stria:ManageHistory";
 
 /// The permission that a route needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +58,10 @@ pub enum Access {
     EachRemote(&'static [&'static str]),
     /// The access of this S3 operation to the bucket in the path.
     Bucket(Op),
+    /// `s3:ListBucketVersions` on the bucket in the path, but not through an ACL or a public policy.
+    History,
+    /// This action on the bucket in the path, which the caller's account must own.
+    OwnBucket(&'static str),
     /// The link key of another site, or else the S3 action of each effect that the message has.
     Effects,
 }
@@ -65,7 +74,9 @@ impl Access {
             Metrics | View | ViewKeys | Maintain | Manage | Lock | Local | LocalRoot => {
                 matches!(port, Port::Admin)
             }
-            Site | Remote | EachRemote(_) | Bucket(_) | Effects => matches!(port, Port::S3),
+            Site | Remote | EachRemote(_) | Bucket(_) | History | OwnBucket(_) | Effects => {
+                matches!(port, Port::S3)
+            }
         }
     }
 

@@ -7,10 +7,13 @@
 use stria_meta::services::SitePosition;
 use stria_s3::Op;
 
-use super::{Access::*, Audit, Call, Done, MANAGE_REMOTE, Opaque, Port, Route, USE_REMOTE};
+use super::{
+    Access::*, Audit, CREATE_SNAPSHOT, Call, Done, MANAGE_HISTORY, MANAGE_REMOTE, Opaque, Port, Route,
+    USE_REMOTE,
+};
 use crate::{
     backup::*, cluster::*, drives::*, erasure::*, history::*, latency::*, link::*, operations::*,
-    recovery::*, remotes::*, server::*, sites::*, status_parts::*, tiers::*, top::*,
+    recovery::*, remotes::*, server::*, sites::*, snapshots::*, status_parts::*, tiers::*, top::*,
 };
 
 routes! {
@@ -207,13 +210,40 @@ routes! {
     /// Sends all versions that match a bucket's rules again.
     ResyncBucket: S3 POST "/-/v1/replication/{bucket}/resync",
         Bucket(Op::PutBucketReplication), Always, () => Done;
-    /// Lists the next steps of a rollback to the time `to`, in seconds since 1970.
-    PlanUndo: S3 GET "/-/v1/undo/{bucket}" ? "to" & "prefix" & "after",
+    /// Lists the next steps of a rollback to the time `to`, in seconds since 1970, or to a
+    /// `snapshot`. With `into`, they fill another bucket, and delete nothing.
+    PlanUndo: S3 GET "/-/v1/undo/{bucket}" ? "to" & "snapshot" & "into" & "prefix" & "after" & "allow-wider-access",
         Bucket(Op::ListObjectVersions), Denials, () => UndoPlan;
     /// Makes a copy of a version the current object, unless that is the same already. It also needs
-    /// the permissions to read the version and to write the copy.
-    RevertObject: S3 POST "/-/v1/revert/{bucket}/{key+}" ? "versionId" & "dry-run",
+    /// the permissions to read the version and to write the copy. The other parameters are those of
+    /// the plan.
+    RevertObject: S3 POST "/-/v1/revert/{bucket}/{key+}" ? "versionId" & "to" & "snapshot" & "into" & "allow-wider-access" & "dry-run",
         Bucket(Op::ListObjectVersions), Always, () => Reversion;
+    /// Lists the buckets that have an undelete window, snapshots or history.
+    ListHistory: S3 GET "/-/v1/history", Root, Denials, () => HistoryList;
+    /// Sets the undelete window of new buckets.
+    SetDefaultWindow: S3 PUT "/-/v1/history", Root, Always, DefaultWindow => DefaultWindow;
+    /// Shows the undelete window, the schedule and the snapshots of a bucket, and their space.
+    GetBucketHistory: S3 GET "/-/v1/history/{bucket}", History, Denials, () => HistoryStatus;
+    /// Sets the undelete window of a bucket.
+    SetWindow: S3 PUT "/-/v1/history/{bucket}/window",
+        OwnBucket(MANAGE_HISTORY), Always, WindowSettings => WindowSettings;
+    /// Sets the snapshot schedule of a bucket.
+    SetSchedule: S3 PUT "/-/v1/history/{bucket}/schedule",
+        OwnBucket(MANAGE_HISTORY), Always, ScheduleSettings => ScheduleSettings;
+    /// Takes the next step of a purge. It removes what the window has kept for at least `older-than`
+    /// seconds, and with `snapshots` also the snapshots of that age. With `key`, it instead removes
+    /// all history of one key, even from snapshots.
+    PurgeHistory: S3 POST "/-/v1/history/{bucket}/purge" ? "older-than" & "snapshots" & "key" & "after",
+        OwnBucket(MANAGE_HISTORY), Always, () => PurgePage;
+    /// Takes a snapshot of a bucket.
+    CreateSnapshot: S3 PUT "/-/v1/snapshots/{bucket}/{name}",
+        OwnBucket(CREATE_SNAPSHOT), Always, () => SnapshotStatus;
+    /// Deletes a snapshot.
+    DeleteSnapshot: S3 DELETE "/-/v1/snapshots/{bucket}/{name}", OwnBucket(MANAGE_HISTORY), Always, () => Done;
+    /// Lists the next keys that differ between a snapshot and the snapshot `with`, or the bucket.
+    DiffSnapshot: S3 GET "/-/v1/snapshots/{bucket}/{name}/diff" ? "with" & "prefix" & "after",
+        History, Denials, () => DiffPage;
     /// Writes an inventory report now.
     RunInventory: S3 POST "/-/v1/inventory/{bucket}/{id}/run",
         Bucket(Op::PutBucketInventoryConfiguration), Always, () => InventoryReport;

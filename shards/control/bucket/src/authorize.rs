@@ -32,6 +32,9 @@ pub enum Needs {
     Object(Permission),
     /// The caller's account owns the object.
     ObjectOwner,
+    /// The caller's account owns the bucket, whose history is read. Neither a public policy nor an
+    /// anonymous caller gets further.
+    History,
 }
 
 impl Needs {
@@ -250,7 +253,7 @@ impl Authorizer<'_> {
         let lists_count = settings.ownership != Ownership::Enforced;
         match (needs, list) {
             (Needs::Nothing, _) => true,
-            (Needs::BucketOwner, _) => self.owns(),
+            (Needs::BucketOwner | Needs::History, _) => self.owns(),
             (Needs::Bucket(wanted), _) => {
                 let list = settings.acl.as_ref().filter(|_| lists_count);
                 self.owns() || list.is_some_and(|list| self.is_granted(list, wanted))
@@ -272,7 +275,7 @@ impl Authorizer<'_> {
     /// Whether a caller who fulfils `needs` does so only through an access control list.
     fn needs_acl(&self, needs: Needs, list: ObjectAcl<'_>) -> bool {
         match needs {
-            Needs::Nothing | Needs::BucketOwner | Needs::Upload => false,
+            Needs::Nothing | Needs::BucketOwner | Needs::History | Needs::Upload => false,
             Needs::Bucket(_) => !self.owns(),
             _ if self.principal.is_some_and(|principal| principal.is_operator) => false,
             Needs::Object(_) | Needs::ObjectOwner => {
@@ -313,7 +316,9 @@ impl Authorizer<'_> {
         let verdicts = ask.want.actions.iter().map(|action| {
             self.one_verdict(policy, *action, &self.access_request(ask, *action, &resource), list)
         });
-        verdicts.min().unwrap_or(Verdict::NotApplicable)
+        let verdict = verdicts.min().unwrap_or(Verdict::NotApplicable);
+        let is_exposed = ask.want.needs == Needs::History && (policy.is_public() || self.principal.is_none());
+        if is_exposed && verdict.allows() { Verdict::NotApplicable } else { verdict }
     }
 
     fn one_verdict(

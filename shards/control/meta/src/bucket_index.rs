@@ -27,6 +27,14 @@ pub enum BucketProperty {
     Ledger,
     /// The bucket has notification or replication rules, which may name remotes.
     RemoteRules,
+    /// The bucket has snapshots or a schedule.
+    Snapshots,
+    /// The bucket has, or has had, a window or snapshots, and has this id.
+    HistoryAndId(BucketId),
+    /// A snapshot of the bucket is being created.
+    PendingSnapshot,
+    /// The bucket has an undelete window that gives way when the store is full.
+    EvictableHistory,
 }
 
 /// The names of the buckets with each property.
@@ -54,7 +62,7 @@ pub(crate) fn holders(bucket: &Bucket) -> impl Iterator<Item = BucketProperty> {
 }
 
 fn properties(bucket: &Bucket) -> Vec<BucketProperty> {
-    let settings = &bucket.settings;
+    let (settings, history) = (&bucket.settings, bucket.history());
     let has_rules = !settings.notifications.is_empty() || !settings.replication.is_empty();
     let features = [
         settings.logging.is_some().then_some(BucketProperty::Logging),
@@ -63,6 +71,10 @@ fn properties(bucket: &Bucket) -> Vec<BucketProperty> {
         (!settings.inventories.is_empty()).then_some(BucketProperty::Inventory),
         bucket.services.ledger.is_some().then_some(BucketProperty::Ledger),
         has_rules.then_some(BucketProperty::RemoteRules),
+        history.has_snapshots().then_some(BucketProperty::Snapshots),
+        bucket.services.history.is_some().then_some(BucketProperty::HistoryAndId(bucket.bucket_id())),
+        history.pending().map(|_| BucketProperty::PendingSnapshot),
+        history.window.filter(|it| it.evicts_when_full).map(|_| BucketProperty::EvictableHistory),
     ];
     holders(bucket).chain(features.into_iter().flatten()).collect()
 }

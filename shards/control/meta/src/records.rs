@@ -7,7 +7,7 @@
 //! cluster    node/ID, pg/NUMBER, lock/NAME, paused/0, signatures/0, version/0, policy/0,
 //!            topology/0, recovered/0, generation/0, erasure/0, primaries/0, sync/0, exceptions/0,
 //!            remote/OWNER/NAME, kms/NAME, old-keys/0, tier/CLASS, sites/0, restore/0,
-//!            restore/piece/INDEX, hold/0
+//!            restore/piece/INDEX, hold/0, snapshots/0
 //! ```
 //!
 //! A command writes only the records that it changed. Drives compare a digest of these records, so
@@ -43,7 +43,10 @@ const FORMAT_WITH_HISTORY: u16 = 8;
 /// replicas are in sync.
 const FORMAT_WITH_RE_FORMING: u16 = 9;
 /// The format version of a cluster that may have packs, whose rows an older reader cannot decode.
-pub(crate) const NEWEST_FORMAT: u16 = 10;
+const FORMAT_WITH_PACKS: u16 = 10;
+/// The format version of a store that has had an undelete window or a snapshot. An older reader
+/// would sweep the parts that only history rows own.
+pub(crate) const NEWEST_FORMAT: u16 = 11;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
@@ -51,6 +54,7 @@ const KMS_KEY: &str = "kms/";
 const OLD_KEYS: &str = "old-keys/0";
 const TIER: &str = "tier/";
 const REMOTE: &str = "remote/";
+const SNAPSHOTS: &str = "snapshots/0";
 const SITES: &str = "sites/0";
 const RESTORE: &str = "restore/0";
 const RESTORE_PIECE: &str = "restore/piece/";
@@ -81,7 +85,8 @@ pub(crate) fn header(state: &Snapshot) -> TableWrite {
     let format = if has_history { FORMAT_WITH_HISTORY } else { format };
     let has = |feature| !map.drives.is_empty() && map.supports(feature);
     let format = if has(Feature::ReForming) { FORMAT_WITH_RE_FORMING } else { format };
-    let format = if has(Feature::Packs) { NEWEST_FORMAT } else { format };
+    let format = if has(Feature::Packs) { FORMAT_WITH_PACKS } else { format };
+    let format = if state.history.is_used() { NEWEST_FORMAT } else { format };
     let header = StoreHeader { format, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
     json(Table::Header, HEADER_KEY, Some(&header))
 }
@@ -100,7 +105,7 @@ fn lock(state: &Snapshot, name: &str) -> TableWrite {
 pub(crate) fn changed_records(command: &Command, before: &Snapshot, next: &Snapshot) -> Vec<TableWrite> {
     let mut writes = services(&before.services, &next.services);
     writes.extend(tombstones(&before.states, &next.states));
-    writes.extend(next.buckets.changes_since(&before.buckets).iter().map(|change| bucket(next, change.key)));
+    writes.extend(changed_buckets_and_history(before, next));
     writes.extend(accounts(&before.accounts, &next.accounts));
     match command {
         Command::Cluster(_) => writes.extend(cluster_map(&before.cluster, &next.cluster)),
@@ -108,6 +113,17 @@ pub(crate) fn changed_records(command: &Command, before: &Snapshot, next: &Snaps
         _ => {}
     }
     writes
+}
+
+/// Returns the writes for the buckets and the snapshots that differ between two states.
+pub(crate) fn changed_buckets_and_history(before: &Snapshot, next: &Snapshot) -> Vec<TableWrite> {
+    let buckets = next.buckets.changes_since(&before.buckets);
+    buckets.iter().map(|change| bucket(next, change.key)).chain(store_history(before, next)).collect()
+}
+
+fn store_history(before: &Snapshot, next: &Snapshot) -> Option<TableWrite> {
+    let record = Some(&next.history).filter(|history| history.is_used());
+    (before.history != next.history).then(|| json(Table::Cluster, SNAPSHOTS, record))
 }
 
 fn services(before: &Services, next: &Services) -> Vec<TableWrite> {
@@ -166,6 +182,7 @@ pub(crate) fn all(state: &Snapshot) -> Vec<TableWrite> {
     writes.extend(accounts(&empty.accounts, &state.accounts));
     writes.extend(cluster_map(&empty.cluster, &state.cluster));
     writes.extend(services(&empty.services, &state.services));
+    writes.extend(store_history(&empty, state));
     writes.extend(state.locks.all().map(|(name, _)| lock(state, name)));
     writes
 }
@@ -273,6 +290,9 @@ pub(crate) fn load(
         services: Arc::new(load_services(cluster)?),
         ..Snapshot::default()
     };
+    if let Some((_, history)) = cluster.iter().find(|(key, _)| *key == SNAPSHOTS) {
+        state.put_store_history(serde_json::from_slice(history)?);
+    }
     for (key, last) in headers {
         if let Some(first) = key.strip_prefix(TOMBSTONES) {
             let ids = serde_json::from_str(first)?..=serde_json::from_slice(last)?;
@@ -320,7 +340,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("from-copies", _)) => map.is_from_copies = serde_json::from_slice(value)?,
             Some(("history", _)) => map.history = serde_json::from_slice(value)?,
             Some(("generation", _)) => map.generation = serde_json::from_slice(value)?,
-            Some(("kms" | "old-keys" | "remote" | "restore" | "sites" | "tier", _)) => {}
+            Some(("kms" | "old-keys" | "remote" | "restore" | "sites" | "snapshots" | "tier", _)) => {}
             Some(("hold", _)) => map.hold = serde_json::from_slice(value)?,
             Some(("paused", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),

@@ -19,7 +19,7 @@ pub use self::error::MetaError;
 use crate::{
     bucket_index::{BucketIndex, BucketProperty},
     quotas::{self, HolderQuotas},
-    services::{BucketServices, ServiceChange, Services, SharedJournal},
+    services::{BucketServices, ServiceChange, Services, SharedJournal, StoreHistory, history},
 };
 
 /// The format version of stored bucket records.
@@ -152,7 +152,8 @@ impl BucketRecord {
     /// Number of bytes in the bucket's configurations.
     fn config_bytes(&self) -> usize {
         let authors = self.services.authors.values().map(stria_accounts::Author::memory_bytes);
-        self.configs.iter().map(|(name, text)| name.len() + text.len()).chain(authors).sum()
+        let history = self.services.history.as_ref().map(|history| history.config_bytes());
+        self.configs.iter().map(|(name, text)| name.len() + text.len()).chain(authors).chain(history).sum()
     }
 }
 
@@ -305,6 +306,8 @@ pub struct Snapshot {
     pub locks: Arc<Locks>,
     /// The remotes and sites. The `Arc` is replaced only when they change.
     pub services: Arc<Services>,
+    /// The snapshot ids, the snapshots of backups, and the default undelete window.
+    pub history: Arc<StoreHistory>,
     /// The outbox rules that follow from the buckets and `services`.
     pub outbox: Arc<OutboxRules>,
     /// The size and the recent changes of the state that sites share.
@@ -373,6 +376,7 @@ impl Snapshot {
                 change_map(&mut next, change)?;
                 if command.may_lose_writes() {
                     crate::services::freeze_ledgers(&mut next);
+                    history::mark_snapshots_damaged(&mut next);
                     restart_reshardings(&mut next);
                 }
             }
@@ -411,7 +415,7 @@ impl Snapshot {
         }
         self.check_config_limits(&record)?;
         self.next_bucket_id = id_after(record.bucket_id())?;
-        self.put_bucket(Bucket::new(record, compile));
+        self.put_bucket(history::with_default_window(self, Bucket::new(record, compile)));
         Ok(())
     }
 
@@ -430,6 +434,7 @@ impl Snapshot {
         let mut sharding = Sharding { pgs: known.pgs, reshard: known.reshard.clone().unwrap_or_default() };
         sharding.apply(change, self.cluster.pgs.len() as u16).map_err(MetaError::Reshard)?;
         let (pgs, reshard) = (sharding.pgs, Some(sharding.reshard));
+        let known = history::without_pending_snapshot(known);
         self.put_bucket(known.with_record(BucketRecord { pgs, reshard, ..known.record.clone() }));
         Ok(())
     }
@@ -515,6 +520,9 @@ impl Snapshot {
         if let Some(ledger) = &bucket.services.ledger {
             Arc::make_mut(&mut self.states).set_ledger(id, ledger.rules());
         }
+        if replaced.and_then(|it| it.services.history.clone()) != bucket.services.history {
+            Arc::make_mut(&mut self.states).history.set_bucket(id, bucket.history().retention());
+        }
         self.compile_outbox_rules(&bucket);
         self.buckets.insert(bucket.name.clone(), Arc::new(bucket));
     }
@@ -527,7 +535,7 @@ impl Snapshot {
     }
 
     /// Checks the record's configurations against the limits of the bucket and of its account.
-    fn check_config_limits(&self, record: &BucketRecord) -> Result<(), MetaError> {
+    pub(crate) fn check_config_limits(&self, record: &BucketRecord) -> Result<(), MetaError> {
         let bytes = record.config_bytes();
         let replaced = self.buckets.get(&record.name).map_or(0, |bucket| bucket.config_bytes());
         let all_bytes = self.usage_of(&record.owner).config_bytes - replaced + bytes;

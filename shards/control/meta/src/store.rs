@@ -290,8 +290,9 @@ impl MetaStore {
         self.rewrite(Arc::new(Snapshot { cluster, locks: Arc::default(), ..Snapshot::clone(&self.current) }))
     }
 
-    /// Freezes all ledgers, because the volumes that go with this store may lack entries. Returns
-    /// their names. The store must not belong to a member of a cluster.
+    /// Freezes all ledgers and marks all snapshots as damaged, because the volumes that go with this
+    /// store may lack rows. Returns the names of the ledgers. The store must not belong to a member of
+    /// a cluster.
     ///
     /// # Errors
     /// When LMDB fails.
@@ -300,8 +301,9 @@ impl MetaStore {
         crate::services::freeze_ledgers(&mut state);
         let names: Vec<String> =
             crate::services::ledgers(&state).map(|(bucket, _)| bucket.name.clone()).collect();
-        if !names.is_empty() {
-            let writes = names.iter().map(|name| records::bucket(&state, name)).collect();
+        crate::services::history::mark_snapshots_damaged(&mut state);
+        let writes = records::changed_buckets_and_history(&self.current, &state);
+        if !writes.is_empty() {
             self.commit(&Transaction { writes, state: Arc::new(state) })?;
         }
         Ok(names)

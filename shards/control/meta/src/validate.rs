@@ -11,7 +11,7 @@ use stria_locks::LockKind;
 
 use crate::{
     Command, MetaError,
-    services::{KmsChange, LedgerChange, RestoreChange, ServiceChange, SiteChange, TierChange},
+    services::{KmsChange, LedgerChange, RestoreChange, ServiceChange, SiteChange, TierChange, history::ALIAS_SUFFIX},
 };
 
 /// Maximum size of an encoded command. It fits the largest allowed bucket configuration, fully
@@ -24,6 +24,9 @@ impl Command {
         match self {
             Self::CreateBucket { pgs, .. } if !pgs.is_power_of_two() => {
                 Err(MetaError::Invalid("the number of placement groups is not a power of two"))
+            }
+            Self::CreateBucket { name, .. } if name.ends_with(ALIAS_SUFFIX) => {
+                Err(MetaError::Invalid("the name is reserved for snapshots"))
             }
             Self::Lock {
                 change: stria_locks::LockChange::Acquire { kind: LockKind::Barrier(0), .. },
@@ -92,6 +95,9 @@ fn validate_account_change(change: &Change) -> Result<(), MetaError> {
 }
 
 fn may_add_service_state(change: &ServiceChange) -> bool {
+    if let ServiceChange::History(change) = change {
+        return change.may_add_state();
+    }
     matches!(
         change,
         ServiceChange::PutRemote(_)

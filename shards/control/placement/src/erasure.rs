@@ -19,6 +19,9 @@ use crate::{
 
 /// For this long after its request, a compaction is assumed to have someone waiting for it.
 const COMPACTION_AWAITED_MS: u64 = 24 * 3_600_000;
+/// A compaction also covers this long after its request, because the primaries date deletions by
+/// their own clocks.
+pub const COMPACTION_SKEW_MS: u64 = 5_000;
 
 /// The erasure state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,6 +162,21 @@ impl ClusterMap {
             .get(&bucket.0)
             .and_then(|own| own.reencode)
             .is_some_and(|form| form == self.body_form(bucket))
+    }
+
+    /// Returns the change that requests a compaction of `bucket` at `now_ms`, and keeps its settings.
+    #[must_use]
+    pub fn compaction_of(&self, bucket: BucketId, now_ms: u64) -> ErasureChange {
+        let BucketErasure { erasure, threshold, packing, .. } = self.erasure.of_bucket(bucket);
+        ErasureChange::SetBucket {
+            bucket: bucket.0,
+            erasure,
+            threshold,
+            reencode: self.is_reencoding(bucket),
+            packing,
+            compaction_ms: Some(now_ms + COMPACTION_SKEW_MS),
+            deleted: Vec::new(),
+        }
     }
 
     /// Whether an operator may be waiting for some bucket to be re-encoded or compacted.

@@ -36,7 +36,7 @@ mod version;
 pub use backfill_stats::BackfillStats;
 pub use balance::{PgSizes, PlacementException, REPORTED_PG_BYTES_MIN, plan_exceptions};
 pub use copies::CopyRecovery;
-pub use erasure::{
+pub use erasure::{COMPACTION_SKEW_MS, 
     BodyForm, BucketErasure, ErasureChange, ErasureCounters, ErasureState, ErasureStats, Evacuation, MARGINS,
     may_pack, packing_profile,
 };

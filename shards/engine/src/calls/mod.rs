@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
+use stria_base::{Amount, BucketId, DataId, Hlc, PgId, history::AsOf};
 use stria_env::{Env, OutOfLine};
 pub use stria_store::ReadRange;
 use stria_store::{
@@ -39,6 +39,7 @@ use crate::{
     engine::Engine,
     error::EngineError,
     expire::Expire,
+    history::{CollectHistory, CollectedPage, FreezeToken, SumHistory, TakeCut},
     keys::UploadId,
     layout::FragmentSet,
     ledger::{
@@ -268,6 +269,10 @@ calls! {
     ListPendingJobs => Result<Vec<Job>, EngineError>, queues.list_pending_jobs;
     CopyInPlace => Result<Written, EngineError>, copy_in_place;
     CommitPack => Result<Vec<u16>, EngineError>, commit_pack;
+    LookupAsOf => Result<Found, EngineError>, lookup_as_of;
+    TakeCut => Result<Vec<FreezeToken>, EngineError>, history.take_cut;
+    CollectHistory => Result<CollectedPage, EngineError>, history.collect_history;
+    SumHistory => Result<Vec<(BucketId, Amount)>, EngineError>, history.sum_history;
     // Drive-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]
@@ -318,6 +323,15 @@ pub struct Lookup {
     pub body: bool,
     /// The range that will be read. The body may lack the checksums of other bytes.
     pub range: ReadRange,
+}
+
+/// Finds a version of a key in a past state of its bucket.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LookupAsOf {
+    /// The version, whose selector refers to that state.
+    pub lookup: Lookup,
+    /// The state.
+    pub as_of: AsOf,
 }
 
 /// The result of [`Lookup`].
@@ -565,7 +579,7 @@ pub struct List {
     pub query: ListQuery,
 }
 
-/// Checks whether a bucket has no objects on the called shard.
+/// Checks whether a bucket has no objects on the called shard, and no history that is still needed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IsEmpty {
     /// The bucket.

@@ -10,12 +10,14 @@
 
 mod merge;
 mod page;
+mod past;
 mod scan;
 #[cfg(test)]
 mod tests;
 mod tournament;
 
 use serde::{Deserialize, Serialize};
+use stria_base::history::AsOf;
 
 pub(crate) use self::scan::PAGED_SCANS_MAX;
 pub use self::{
@@ -70,6 +72,8 @@ impl ListMarker {
 pub struct ListQuery {
     /// The subject of the listing.
     pub kind: ListKind,
+    /// The past state to list; `None` for the present one.
+    pub as_of: Option<AsOf>,
     /// Only keys that start with this are listed.
     pub prefix: Box<[u8]>,
     /// Keys that have this text after the prefix are rolled up to a common prefix; empty means no
@@ -89,6 +93,7 @@ impl ListQuery {
     pub fn new(kind: ListKind, entries_max: usize) -> Self {
         Self {
             kind,
+            as_of: None,
             prefix: Box::default(),
             delimiter: Box::default(),
             after: None,

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! entry    key_bytes:4 details_bytes:4 key details
-//! details  is_latest:1 rank:16 stored_ms:8 head:38 acl      (empty for a common prefix)
+//! details  flags:1 rank:16 stored_ms:8 head:38 acl      (empty for a common prefix)
 //! ```
 //! Numbers are little-endian. Pages travel between hosts, but are never stored.
 
@@ -16,6 +16,9 @@ use crate::{
     keys::UploadId,
     object::VersionId,
 };
+
+const IS_LATEST: u8 = 1;
+const IS_REMOVED: u8 = 2;
 
 const LENGTHS_BYTES: usize = 8;
 const RANK_AT: usize = 1;
@@ -69,7 +72,13 @@ impl<'a> ListEntry<'a> {
     /// Whether the entry is the newest version of its key.
     #[must_use]
     pub fn is_latest(&self) -> bool {
-        self.details.first() == Some(&1)
+        self.details.first().is_some_and(|flags| flags & IS_LATEST != 0)
+    }
+
+    /// Whether a version of a past state has been replaced or removed since.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        self.details.first().is_some_and(|flags| flags & IS_REMOVED != 0)
     }
 
     /// Returns the time since which the bucket has a version, in milliseconds since 1970. Unlike
@@ -105,6 +114,8 @@ pub(super) struct ScannedRow<'a> {
     pub(super) rank: u128,
     pub(super) head: RowHead,
     pub(super) meta: &'a [u8],
+    /// Whether it is a history row.
+    pub(super) is_removed: bool,
 }
 
 /// Consecutive entries of a listing.
@@ -237,7 +248,7 @@ impl ListPage {
         fixed[HEAD_AT..].copy_from_slice(&row.meta[..HEAD_BYTES]);
         if kind == ListKind::Versions {
             let stored_ms = codec::decode_arrival(row.meta).map_or(row.head.modified_ms, |it| it.time_ms);
-            fixed[0] = u8::from(is_latest);
+            fixed[0] = u8::from(is_latest) * IS_LATEST + u8::from(row.is_removed) * IS_REMOVED;
             fixed[STORED_AT..HEAD_AT].copy_from_slice(&stored_ms.to_le_bytes());
         }
         if !acl.is_empty() {
@@ -249,7 +260,7 @@ impl ListPage {
     pub(super) fn clear_latest(&mut self, offset: usize) {
         if let Some(entry) = self.entry_at(offset).filter(ListEntry::is_latest) {
             let details_at = offset + LENGTHS_BYTES + entry.key.len();
-            self.packed[details_at] = 0;
+            self.packed[details_at] &= !IS_LATEST;
         }
     }
 

@@ -58,7 +58,10 @@ impl<E: Env> RowScan for Engine<E> {
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn list(&self, call: List) -> Result<ListPage, EngineError> {
-        list_shard(self, call).await
+        match call.query.as_of {
+            Some(as_of) => Box::pin(super::past::list_past(self, call, as_of)).await,
+            None => list_shard(self, call).await,
+        }
     }
 }
 
@@ -244,7 +247,7 @@ impl<R: RowScan> PgListing<'_, R> {
                     return ControlFlow::Continue(());
                 }
                 let Some(prefix) = query.common_prefix(&key) else {
-                    return each(&key, Some(&ScannedRow { rank, head, meta }));
+                    return each(&key, Some(&ScannedRow { rank, head, meta, is_removed: false }));
                 };
                 prefix.clone_into(&mut folder);
                 passed = Some(0);

@@ -1,7 +1,8 @@
 //! The one path by which changes of objects are committed, together with their jobs.
 //!
-//! This path also disposes of a replaced or removed object. The store frees or retires its
-//! body with the row. Its parts are deleted once the record has committed.
+//! This path also disposes of a replaced or removed object. It moves to [history](crate::history)
+//! if a window or a snapshot needs it. Otherwise the store frees or retires its body with the row,
+//! and its parts are deleted once the record has committed.
 //!
 //! Invariant: there is no await between matching the rules, reading the next sequence number and
 //! sequencing the record. A bucket without rules or watchers pays two map lookups.
@@ -15,7 +16,7 @@ use stria_bucket::{
     outbox::{BucketRules, Destination, QueueId, QueueKind},
 };
 use stria_env::Env;
-use stria_store::{Change, Commit, NewBody, StoreError};
+use stria_store::{Change, Commit, NewBody, Resolved, StoreError};
 
 use super::{Cause, EventDetails, Job, JobOrder, ObjectEvent, Task, job::job_key, queues::Admission};
 use crate::{
@@ -23,6 +24,7 @@ use crate::{
     codec::encode_value,
     engine::Engine,
     error::EngineError,
+    history::HistoryPlan,
     keys::RowKind,
     object::{ObjectMeta, PartTable, Version},
     tier::Restore,
@@ -78,12 +80,15 @@ pub(crate) struct ObjectChange<'a> {
     pub(crate) meta: &'a ObjectMeta,
     pub(crate) kind: ChangeKind,
     /// The object or version that ceases to exist with the record.
-    replaced: Option<&'a ObjectMeta>,
+    pub(crate) replaced: Option<&'a ObjectMeta>,
+    /// Whether the new object takes over the body of the old one, which then cannot become history.
+    pub(crate) takes_over_body: bool,
+    history: Option<&'a HistoryPlan>,
 }
 
 impl<'a> ObjectChange<'a> {
     pub(crate) fn new(locator: &'a ObjectLocator, meta: &'a ObjectMeta, kind: ChangeKind) -> Self {
-        let change = Self { locator, meta, kind, replaced: None };
+        let change = Self { locator, meta, kind, replaced: None, takes_over_body: false, history: None };
         match kind {
             ChangeKind::Removed(None) => change.overwriting(Some(meta)),
             ChangeKind::Removed(Some(_)) | ChangeKind::ReplicaRemoved(_) => change.replacing(Some(meta)),
@@ -100,6 +105,20 @@ impl<'a> ObjectChange<'a> {
     /// repeats a version row, the version stays.
     pub(crate) fn overwriting(self, current: Option<&'a ObjectMeta>) -> Self {
         self.replacing(current.filter(|meta| meta.version.is_none()))
+    }
+
+    /// Adds the result of [`History::plan_write`](crate::facets::History::plan_write).
+    pub(crate) fn planned(self, history: Option<&'a HistoryPlan>) -> Self {
+        Self { history, ..self }
+    }
+
+    pub(crate) fn is_creation(&self) -> bool {
+        matches!(self.kind, ChangeKind::Created | ChangeKind::ReplicaCreated)
+    }
+
+    /// Whether the change makes a difference to snapshots. Attributes of a version do not.
+    pub(crate) fn is_creation_or_removal(&self) -> bool {
+        self.is_creation() || self.replaced.is_some()
     }
 
     pub(crate) fn created(locator: &'a ObjectLocator, meta: &'a ObjectMeta) -> Self {
@@ -301,7 +320,7 @@ impl<E: Env> Engine<E> {
         let outbox = &self.0.outbox;
         for change in described {
             change.assert_respects_hold();
-            if matches!(change.kind, ChangeKind::Created | ChangeKind::ReplicaCreated) {
+            if change.is_creation() {
                 self.rewrapping().check_key_fence(&change.meta.seal)?;
             }
             self.ledgers().check_ledger_change(change, &changes)?;
@@ -313,14 +332,43 @@ impl<E: Env> Engine<E> {
                 self.replication().add_replication_jobs(rules.as_deref(), change, &mut changes, &mut batch);
             }
         }
-        let mut commit = self.commit_jobs(pg, changes, batch)?;
+        let (mut history_held, mut orphaned_parts) = (Vec::new(), Vec::new());
         for change in described {
-            if let Some(parts) = change.replaced.and_then(|meta| meta.parts.as_ref()) {
-                let effects = commit.effects.get_or_insert_with(|| Box::new(Effects::new(self, pg)));
-                effects.orphaned_parts.push((change.locator.bucket, parts.clone()));
+            match self.add_history(change, &mut changes)? {
+                Some(held) => history_held.push(held),
+                None => orphaned_parts.extend(
+                    change.replaced.and_then(|meta| Some((change.locator.bucket, meta.parts.clone()?))),
+                ),
             }
         }
+        let mut commit = self.commit_jobs(pg, changes, batch)?;
+        if !orphaned_parts.is_empty() {
+            commit.effects.get_or_insert_with(|| Box::new(Effects::new(self, pg))).orphaned_parts =
+                orphaned_parts;
+        }
         Ok(commit)
+    }
+
+    /// Applies the history plan of `change`. Returns a hold of the new history row, if there is one.
+    fn add_history(
+        &self,
+        change: &ObjectChange<'_>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Option<Resolved<E>>, EngineError> {
+        let (history, locator) = (self.history(), change.locator);
+        debug_assert!(
+            change.history.is_some()
+                || !change.is_creation_or_removal()
+                || !history.needs_plan(locator.pg, locator.bucket),
+            "a write bypasses the history of its bucket"
+        );
+        if change.is_creation() {
+            history.stamp_created(change.history, locator, change.meta, changes);
+        }
+        match change.history.zip(change.replaced) {
+            Some((plan, replaced)) => history.keep_replaced(plan, locator, replaced, changes),
+            None => Ok(None),
+        }
     }
 
     /// Sequences the notifications for a key that DeleteObjects has not found, as S3 sends them.

@@ -215,6 +215,7 @@ impl<E: Env> Cluster<E> {
         let plane = Rc::new(DataPlane::new(Rc::new(shard)));
         store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
         engine.set_layout_observer(Rc::downgrade(&plane.layouts) as _);
+        engine.history().set_peer_replicas(Rc::downgrade(&plane.executor) as _);
         transport.attach(ShardAddress { drive: options.drive, shard: env.shard() }, plane.clone());
         env.spawn(plane.leases.clone().run());
         env.spawn(plane.in_sync.clone().run());

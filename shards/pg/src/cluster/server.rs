@@ -297,7 +297,7 @@ fn prepare_reply<E: Env>(plane: &DataPlane<E>, pg: PgId, mut reply: Reply) -> Bo
 /// Marks the body and the pin in a reply as belonging to this drive, which is remote to the caller.
 fn mark_reply_as_remote(options: &ClusterOptions, reply: &mut Reply) {
     let body = match reply {
-        Reply::Lookup(Ok(found)) | Reply::LookupOnReplica(Ok(found)) => {
+        Reply::Lookup(Ok(found)) | Reply::LookupAsOf(Ok(found)) | Reply::LookupOnReplica(Ok(found)) => {
             (found.pin_drive, found.pin_incarnation) = (options.drive.0, options.incarnation);
             &mut found.body
         }

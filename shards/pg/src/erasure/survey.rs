@@ -452,6 +452,7 @@ impl<E: Env> ErasureMaintenance<E> {
                         bucket: body.locator.bucket.0,
                         key: body.locator.key.into(),
                         version: body.version.filter(|version| !version.is_null).map(|version| version.id.0),
+                        is_history: body.is_history,
                     }),
             );
             slice.step(&self.shard.env).await;

@@ -16,10 +16,11 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{PgId, VolumeId};
-use stria_engine::{Call, EngineError, Operation, Reply, quota::ReleaseQuota};
+use bytes::Bytes;
+use stria_base::{DataId, PgId, VolumeId};
+use stria_engine::{Call, EngineError, Operation, Reply, history::PeerReplicas, quota::ReleaseQuota};
 use stria_env::{
-    Env,
+    Env, LocalBoxFuture,
     sync::{Either, oneshot, race},
     wait::{self, Wait},
 };
@@ -88,6 +89,21 @@ fn may_have_one_copy(reply: &Reply) -> bool {
         Reply::PutObjectEarly(Ok(written)) => written.uncommitted.is_some(),
         Reply::OpenLayout(_) => true,
         _ => false,
+    }
+}
+
+impl<E: Env> PeerReplicas for CallExecutor<E> {
+    fn lack_space(&self, pg: PgId, needed: SpaceLevel) -> bool {
+        self.space.is_short(pg, needed)
+    }
+
+    fn fetch_inline_body<'a>(
+        &'a self,
+        pg: PgId,
+        key: &'a [u8],
+        id: DataId,
+    ) -> LocalBoxFuture<'a, Result<Option<Bytes>, EngineError>> {
+        Box::pin(self.reads.fetch_small_body(pg, key, id))
     }
 }
 

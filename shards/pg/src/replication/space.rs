@@ -91,6 +91,11 @@ impl<E: Env> SpaceTracker<E> {
         true
     }
 
+    /// Like [`Self::must_refuse`], but without waiting.
+    pub(crate) fn is_short(&self, pg: PgId, needed: SpaceLevel) -> bool {
+        self.lacks_second_copy(pg, needed) || self.full_replica(pg, needed).is_some()
+    }
+
     /// Returns a replica without which a write to `pg` cannot proceed, and that lacks the space for
     /// it. The local one comes last.
     fn full_replica(&self, pg: PgId, needed: SpaceLevel) -> Option<DriveId> {

@@ -13,11 +13,11 @@ use std::{
     sync::Arc,
 };
 
-use stria_base::PgId;
+use stria_base::{PgId, history::AsOf};
 use stria_engine::{
     EngineError, Operation,
     cache::BodyCache,
-    calls::{CallKind, CancelLayout, LayoutLocator, List},
+    calls::{CallKind, CancelLayout, Found, LayoutLocator, List, Lookup, LookupAsOf},
     layout::FragmentSet,
     list::{self, FetchCost, ListPage},
 };
@@ -219,6 +219,17 @@ impl<E: Env> PgClient<E> {
                 }
                 O::output(OutOfLine(pin!(forwarder.call(&[pg], operation.into()))).await?)
             }
+        }
+    }
+
+    /// Looks up a version in the present, or in the state `as_of`.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub async fn look_up(&self, lookup: Lookup, as_of: Option<AsOf>) -> Result<Found, EngineError> {
+        match as_of {
+            Some(as_of) => Box::pin(self.call(lookup.locator.pg, LookupAsOf { lookup, as_of })).await,
+            None => self.call(lookup.locator.pg, lookup).await,
         }
     }
 

@@ -167,6 +167,8 @@ pub struct UnreadableObject {
     pub key: Vec<u8>,
     /// The id of the version, unless it is the null version.
     pub version: Option<u128>,
+    /// Whether it has been overwritten or deleted, so that only the bucket's history has it.
+    pub is_history: bool,
 }
 
 impl ErasureReport {

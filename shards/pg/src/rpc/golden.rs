@@ -174,7 +174,8 @@ fn fragment_requests_keep_their_encoding() {
         ReserveRebuildRate { bytes: 1, is_replacement: true },
         super::RateReservation { pause_ns: 2, has_clients: true },
     );
-    let unreadable = vec![UnreadableObject { bucket: 2, key: key().into(), version: Some(3) }];
+    let unreadable =
+        vec![UnreadableObject { bucket: 2, key: key().into(), version: Some(3), is_history: false }];
     let report = ErasureReport {
         pgs: vec![PG],
         unreadable_bodies: 1,

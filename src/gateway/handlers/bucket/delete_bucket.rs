@@ -28,10 +28,18 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     // Check first without blocking writes, so that a failing attempt to delete a non-empty bucket
     // does not disturb writers.
     let is_forced = ledger::is_forced_deletion(request)?;
+    if bucket.history().snapshots().next().is_some() {
+        return Err(not_empty(bucket, "The bucket has snapshots. Delete them with `stria snapshot delete`."));
+    }
     let is_gone = (is_forced || is_empty_everywhere(state, bucket, false).await?)
         && state.change_by(request.caller(), delete(state, bucket, is_forced)).await?;
     if !is_gone && request.head.get(minio::FORCE_DELETE).is_some_and(minio::is_enabled) {
         return Err(minio::force_delete_error().into());
+    }
+    if !is_gone && state.snapshot.borrow().states.history.covers(bucket.bucket_id()) {
+        let message = "The bucket has objects, or history that its undelete window or a running backup keeps. \
+                       `stria history purge` removes the history of the window.";
+        return Err(not_empty(bucket, message));
     }
     if !is_gone {
         return Err(S3Error::from(ErrorCode::BucketNotEmpty)
@@ -45,6 +53,10 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
         let _ = state.propose(release).await;
     }
     Ok(request.to.empty(204, |_| {}))
+}
+
+fn not_empty(bucket: &Bucket, message: &'static str) -> Failure {
+    S3Error::new(ErrorCode::BucketNotEmpty, message).with("BucketName", bucket.name.as_bytes()).into()
 }
 
 /// Blocks writes to the bucket on all shards, and deletes it if it is empty or `is_forced`. Returns

@@ -99,7 +99,7 @@ async fn of_object(
     stria_env::yield_now().await;
     let lookup =
         Lookup { locator: request.locator_of(bucket, key), version, body: false, range: ReadRange::All };
-    let meta = match request.state.call(lookup.locator.pg, lookup).await {
+    let meta = match request.look_up(lookup).await {
         Ok(found) => found.meta,
         Err(EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }) => {
             return Ok(ListedMetadata::default());

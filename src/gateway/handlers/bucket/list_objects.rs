@@ -34,7 +34,7 @@ pub async fn list_objects(request: &Request<'_>) -> Result<Reply, Failure> {
     let rows = Rows::of(&listing, Some(&owners), &metadata);
     let mut out = listing.xml_buffer();
     let result = ListObjectsResult {
-        bucket: &bucket.name,
+        bucket: request.route.bucket(),
         prefix: &wanted.prefix,
         marker: wanted.marker.as_deref().unwrap_or_default(),
         delimiter: wanted.delimiter.as_deref(),
@@ -71,7 +71,7 @@ pub async fn list_objects_v2(request: &Request<'_>) -> Result<Reply, Failure> {
     let given = wanted.continuation.as_ref().map(ContinuationToken::encode);
     let mut out = listing.xml_buffer();
     let result = ListObjectsV2Result {
-        bucket: &bucket.name,
+        bucket: request.route.bucket(),
         prefix: &wanted.prefix,
         delimiter: wanted.delimiter.as_deref(),
         start_after: wanted.start_after.as_deref(),

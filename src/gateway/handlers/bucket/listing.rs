@@ -66,7 +66,7 @@ impl Listing {
             let mut list = List {
                 bucket: bucket.bucket_id(),
                 pgs: state.pgs_of(bucket).collect(),
-                query: ListQuery { bytes_max, ..query.clone() },
+                query: ListQuery { bytes_max, as_of: request.as_of, ..query.clone() },
             };
             while list.query.entries_max > 0 {
                 let may_continue = listing.add(Box::pin(state.gateway.list(&list)).await?, encodes_url);

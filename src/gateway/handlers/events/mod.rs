@@ -182,7 +182,7 @@ pub(super) fn read_report(request: &Request<'_>, bucket: &Bucket, meta: &ObjectM
     let rules = request.state.outbox_rules(bucket.bucket_id())?;
     let name = if request.to.is_head { EventName::Head } else { EventName::Get };
     rules.notifications_of(name, request.route.key().as_bytes()).next()?;
-    if request.state.shared.lease.is_read_only() {
+    if request.state.shared.lease.is_read_only() || request.as_of.is_some() {
         return None;
     }
     let (locator, cause) = (request.locator(bucket), request.cause(bucket.bucket_id())?);

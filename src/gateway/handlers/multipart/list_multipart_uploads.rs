@@ -93,7 +93,7 @@ pub async fn list_multipart_uploads(request: &Request<'_>) -> Result<Reply, Fail
         });
     }
     let result = ListUploadsResult {
-        bucket: &bucket.name,
+        bucket: request.route.bucket(),
         prefix: &wanted.prefix,
         delimiter: wanted.delimiter.as_deref(),
         key_marker: wanted.key_marker.as_deref().unwrap_or_default(),

@@ -33,11 +33,11 @@ use super::{
 use crate::{
     auth::{
         Target, check, check_owner_and_payer, check_write, look_up,
-        request::{Request, name_key},
+        request::{Request, name_key, no_such_bucket},
         required_access,
     },
     conn::{body::Body, failure::Failure, reply::Reply, stream::ObjectStream, version_id::parse_version},
-    handlers::keep_alive,
+    handlers::{keep_alive, snapshot},
     telemetry::logs::ObjectAccess,
 };
 
@@ -192,7 +192,9 @@ pub async fn find_source(
     conditions: &Conditions,
     key: Option<&ClientKey>,
 ) -> Result<(Arc<Bucket>, ObjectLocator, Found, Held), Failure> {
-    let bucket = request.bucket_named(&source.bucket)?;
+    let (bucket, as_of) =
+        snapshot::resolve(request.state, &source.bucket).ok_or_else(|| no_such_bucket(&source.bucket))?;
+    let request = &Request { as_of, ..*request };
     let is_part = request.route.op() == Op::UploadPartCopy;
     request.to.note_access(&bucket, || ObjectAccess {
         version: source.version_id.clone(),
@@ -219,7 +221,7 @@ pub async fn find_source(
     request.to.note(|subject| subject.found_copy_source(found.meta.size));
     let etag = found.meta.etag.to_string();
     conditions.decide_copy_source(object_state(&found.meta, &etag, request.state.now_ms())).into_result()?;
-    super::restore_object::check_readable(request.state, &found.meta)?;
+    super::restore_object::check_readable(request, &found.meta)?;
     let keys = encryption::open(request, &bucket, &mut found, key).await?;
     Ok((bucket, locator, found, (pin, keys)))
 }

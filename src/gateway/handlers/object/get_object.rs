@@ -89,7 +89,7 @@ pub async fn send_object(
     }
     decision.into_result()?;
     if !to.is_head {
-        restore_object::check_readable(state, &found.meta)?;
+        restore_object::check_readable(request, &found.meta)?;
     }
     let known = range_applies(head, etag.quoted(), found.meta.modified_ms / 1000);
     let range = wanted.range.filter(|_| known);
@@ -117,7 +117,7 @@ pub async fn send_object(
     let matcher = RuleMatcher::of(bucket, &found.meta);
     // `x-amz-expiration` is sent for current objects only, and a version that was requested by its
     // id may not be the current one.
-    let matcher = matcher.filter(|_| matches!(request.version_id(), Ok(None)));
+    let matcher = matcher.filter(|_| matches!(request.version_id(), Ok(None)) && request.as_of.is_none());
     let has_own =
         length == found.meta.size && found.meta.parts.as_ref().is_none_or(|_| wanted.part_number.is_none());
     let status = if selected.status == 200 { status } else { selected.status };

@@ -43,7 +43,7 @@ pub async fn select_object_content(request: &Request<'_>, body: &mut Body<'_>) -
     let key = ClientKey::parse(request.head)?;
     let bucket = request.bucket()?;
     let (mut found, _pin) = find(request, bucket, true).await?;
-    super::restore_object::check_readable(request.state, &found.meta)?;
+    super::restore_object::check_readable(request, &found.meta)?;
     let keys = encryption::open(request, bucket, &mut found, key.as_ref()).await?;
     let xml = read_checked(request, body, REQUEST_BYTES_MAX).await?;
     let wants_progress = SelectRequest::parse(&xml)?.wants_progress;

@@ -84,7 +84,7 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
     let next_version =
         listing.page.truncated_at().and_then(|last| last.version()).map(|it| marker_of(bucket, &it));
     let result = ListVersionsResult {
-        bucket: &bucket.name,
+        bucket: request.route.bucket(),
         prefix: &wanted.prefix,
         key_marker: wanted.key_marker.as_deref().unwrap_or_default(),
         version_id_marker: wanted.version_id_marker.as_deref().unwrap_or_default(),
@@ -145,9 +145,11 @@ async fn null_of(request: &Request<'_>, bucket: &Bucket, key: &str) -> Result<Ve
         body: false,
         range: ReadRange::All,
     };
-    match request.state.call(lookup.locator.pg, lookup).await {
+    match request.look_up(lookup).await {
         Ok(found) => {
-            let plain = VersionId::of_plain(found.meta.modified_ms, found.hlc);
+            // In a past state, the id of an object does not depend on its row.
+            let row_hlc = if request.as_of.is_some() { Default::default() } else { found.hlc };
+            let plain = VersionId::of_plain(found.meta.modified_ms, row_hlc);
             Ok(found.meta.version.map_or(plain, |version| version.id))
         }
         Err(EngineError::IsDeleteMarker { version, .. }) => Ok(version.id),

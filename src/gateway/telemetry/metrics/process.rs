@@ -7,6 +7,10 @@ use std::path::Path;
 use stria_base::Amount;
 use stria_config::BuildInfo;
 use stria_engine::BucketUsage;
+use stria_meta::{
+    Bucket,
+    services::{BucketHistory, SnapshotPeriod},
+};
 
 use super::{BucketsReport, Exposition, bucket_sums, usage::used};
 use crate::telemetry::{logs::Writers, process};
@@ -51,7 +55,7 @@ pub fn buckets(out: &mut Exposition, report: &BucketsReport) {
         ("stria_bucket_objects", "Current objects in the bucket.", |usage| usage.objects),
         (
             "stria_bucket_bytes",
-            "Bytes stored in the bucket, including noncurrent versions and unfinished uploads.",
+            "Bytes stored in the bucket, including noncurrent versions, history and unfinished uploads.",
             |usage| usage.body_bytes,
         ),
         (
@@ -76,7 +80,52 @@ pub fn buckets(out: &mut Exposition, report: &BucketsReport) {
         let family = out.gauge(name, help);
         sums.iter().for_each(|(bucket, sum)| family.add(&[("bucket", &bucket.name)], value(*sum)));
     }
+    history(out, &sums);
     quotas(out, report);
+}
+
+/// Adds the history and the snapshots of the buckets that have any.
+fn history(out: &mut Exposition, sums: &[(&Bucket, BucketUsage)]) {
+    let metrics: [(_, _, fn(&BucketHistory, &BucketUsage) -> Option<u64>); 5] = [
+        (
+            "stria_bucket_history_objects",
+            "Overwritten or deleted objects, versions and delete markers that the bucket keeps.",
+            |_, usage| (usage.history_objects > 0).then_some(usage.history_objects),
+        ),
+        (
+            "stria_bucket_history_bytes",
+            "Bytes that only the undelete window and the snapshots of the bucket hold.",
+            |_, usage| (usage.history_objects > 0).then_some(usage.history_bytes),
+        ),
+        ("stria_bucket_snapshots", "Snapshots of the bucket.", |history, _| {
+            Some(history.snapshots().count() as u64).filter(|count| *count > 0)
+        }),
+        (
+            "stria_bucket_newest_snapshot_timestamp_seconds",
+            "Creation time of the newest snapshot of the bucket.",
+            |history, _| history.snapshots().next_back().map(|snapshot| snapshot.created_ms / 1000),
+        ),
+        (
+            "stria_bucket_snapshot_interval_seconds",
+            "Shortest period in the snapshot schedule of the bucket.",
+            |history, _| {
+                let period = SnapshotPeriod::ALL.into_iter().find(|it| history.schedule.count(*it) > 0)?;
+                Some(match period {
+                    SnapshotPeriod::Hourly => 3600,
+                    SnapshotPeriod::Daily => 24 * 3600,
+                    SnapshotPeriod::Weekly => 7 * 24 * 3600,
+                })
+            },
+        ),
+    ];
+    for (name, help, value) in metrics {
+        let family = out.gauge(name, help);
+        for (bucket, usage) in sums {
+            if let Some(value) = value(bucket.history(), usage) {
+                family.add(&[("bucket", &bucket.name)], value);
+            }
+        }
+    }
 }
 
 fn quotas(out: &mut Exposition, report: &BucketsReport) {

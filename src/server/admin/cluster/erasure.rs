@@ -13,13 +13,10 @@ use stria_http::Query;
 use stria_meta::Snapshot;
 use stria_peer::clock;
 use stria_pg::{ErasureReport, UnreadableObject};
-use stria_placement::{ClusterMap, Drive, ErasureChange, Fullness, MapChange, PolicyError, packing_profile};
+use stria_placement::{COMPACTION_SKEW_MS, ClusterMap, Drive, ErasureChange, Fullness, MapChange, PolicyError, packing_profile};
 
 use super::{AdminResponse, ClusterHandle, json_response, parameter, text_response};
 
-/// A compaction also covers this long after its request, because the primaries date deletions by
-/// their own clocks.
-const COMPACTION_SKEW_MS: u64 = 5_000;
 
 /// Collects the findings of all primaries, and counts the PGs that they do not cover.
 async fn report(cluster: &ClusterHandle) -> Result<(ErasureReport, usize), AdminResponse> {
@@ -48,6 +45,7 @@ pub(super) async fn damage(cluster: &ClusterHandle) -> Result<Damage, AdminRespo
             bucket: (*names.get(&object.bucket)?).to_owned(),
             key: String::from_utf8_lossy(&object.key).into_owned(),
             version_id: object.version.map(|id| print_version(Version { id: VersionId(id), is_null: false })),
+            is_history: object.is_history,
         })
     };
     let objects = Vec::from_iter(report.unreadable.iter().filter_map(named).collect::<BTreeSet<_>>());

@@ -314,7 +314,7 @@ impl ObjectSender<'_> {
         let (ObjectLocator { pg, bucket, key }, version) =
             (locator, object.meta.version.map(|version| version.id));
         let row = version.map_or_else(|| keys::object(*bucket, key), |id| keys::version(*bucket, key, id));
-        self.send_row(*pg, (row, &object.meta), object.body, locator.rows(version)).await?;
+        self.send_row(*pg, (row, &object.meta), object.body, locator.rows(&object.meta)).await?;
         let Some(parts) = &object.meta.parts else { return Ok(()) };
         for number in parts.numbers() {
             let find = FindPart { locator: locator.clone(), id: parts.id, number, range: ReadRange::All };

@@ -5,6 +5,8 @@
 
 mod backup;
 mod bucket_replication;
+mod diff;
+mod history;
 mod kms;
 mod lifecycle;
 mod link;
@@ -186,7 +188,16 @@ async fn run(
             TakeOverTier => tiers::with(request, path, async |it| tiers::take_over(request, it).await),
             RedeemCode(grant) => logins::redeem_code(request, grant),
             PlanUndo => undo::plan(request),
-            RevertObject => revert::revert(request, (bucket(), path.get("key"))),
+            RevertObject => revert::revert(request, path.get("key")),
+            ListHistory => history::list(request),
+            SetDefaultWindow(window) => history::set_default_window(request, window),
+            GetBucketHistory => history::status(request),
+            SetWindow(window) => history::set_window(request, window),
+            SetSchedule(schedule) => history::set_schedule(request, schedule),
+            PurgeHistory => history::purge(request),
+            CreateSnapshot => history::create(request, path.get("name")),
+            DeleteSnapshot => history::delete(request, path.get("name")),
+            DiffSnapshot => diff::diff(request, path.get("name")),
             RunTiering => tiers::run_now(request, bucket()),
             ListKeys => kms::status(request),
             AddKey(settings) => kms::add(request, path.get("name"), settings),
@@ -248,6 +259,18 @@ async fn read_json<T: DeserializeOwned>(
     let invalid =
         |error| S3Error::new(ErrorCode::InvalidArgument, format!("The request body is invalid: {error}."));
     Ok(serde_json::from_slice(&text).map_err(invalid)?)
+}
+
+/// Returns a query parameter, if the request has it.
+fn parameter(request: &Request<'_>, name: &str) -> Result<Option<String>, S3Error> {
+    let value = request.route.query.get(name).map_err(|_| ErrorCode::InvalidURI)?;
+    Ok(value.map(|value| String::from_utf8(value.into_owned())).transpose().map_err(|_| ErrorCode::InvalidURI)?)
+}
+
+/// Returns a query parameter that is a number of seconds, if the request has it.
+fn seconds_parameter(request: &Request<'_>, name: &'static str) -> Result<Option<u64>, S3Error> {
+    let invalid = |text: &str| S3Error::argument("The time must be a number of seconds.", name, text.as_bytes());
+    parameter(request, name)?.map(|text| text.parse().map_err(|_| invalid(&text))).transpose()
 }
 
 fn is_forced(request: &Request<'_>) -> bool {

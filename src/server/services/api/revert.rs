@@ -1,15 +1,16 @@
-//! `POST revert/BUCKET/KEY`: makes a copy of an older version the current object.
+//! `POST revert/BUCKET/KEY`: makes a copy of an older version, or of history, the current object.
 //!
 //! Unlike CopyObject, this keeps the parts, the ETag, the checksum, the ACL and any encryption, and
 //! adds nothing if the current object is such a copy already. The copy gets the default retention
 //! of its bucket, like every new object. The locks of the old version stay with that version.
 
-use stria_api::tiers::Reversion;
+use stria_api::snapshots::Reversion;
+use stria_bucket::{Acl, Grant, Grantee};
 use stria_engine::{
     EngineError,
-    calls::{Lookup, ReadRange},
+    calls::{Lookup, ObjectLocator, ReadRange},
     lock::Lock,
-    object::{ObjectMeta, StorageClass, VersionSelector, Versioning},
+    object::{ObjectMeta, StorageClass, VersionSelector},
     precondition::WriteCondition,
 };
 use stria_gateway::{
@@ -23,38 +24,41 @@ use stria_gateway::{
     context::kms::Kms,
     handlers::object::restore_object::check_readable,
 };
-use stria_meta::{Bucket, services::SiteMode};
-use stria_s3::{ErrorCode, S3Error};
+use stria_meta::Bucket;
+use stria_s3::ErrorCode;
 use stria_sse::{KeyEnvelope, KeyId, Method};
 
 use super::{
     backup::{is_set, reserve_memory},
     restore_into::adopt,
+    undo::Rollback,
 };
 use crate::services::{
     bodies::{LocalFeed, OpenVersion, default_retention},
     object_writer::{CommitMode, ObjectWriter},
-    reports::check_stored_here,
 };
 
-pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> Result<Reversion, Failure> {
-    let (state, bucket) = (request.state, &*request.bucket_named(name)?);
-    check_bucket(request, bucket)?;
+pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion, Failure> {
+    let (state, source, rollback) = (request.state, request.bucket()?, Rollback::of(request)?);
     stria_s3::route::check_key(Some(key))?;
+    let (bucket, past) = (&*rollback.destination, &Request { as_of: rollback.as_of, ..*request });
     let (locator, version) = (request.locator_of(bucket, key), requested_version(request)?);
     let target = Target { key: Some(key), version, ..Target::BUCKET };
-    auth::check(request, bucket, READ, &target)?;
+    auth::check(past, source, READ, &target)?;
     let _memory = reserve_memory(request).await?;
-    let old = OpenVersion::find(state, &locator, version).await?;
-    auth::check(request, bucket, READ, &Target { object: Some(&old.meta), ..target })?;
+    let old = OpenVersion::find_as_of(state, &request.locator_of(source, key), version, rollback.as_of).await?;
+    auth::check(past, source, READ, &Target { object: Some(&old.meta), ..target })?;
+    let current = current_object(request, &locator).await?;
 
-    let buckets = (bucket.bucket_id(), bucket);
-    let mut meta = adopt(state, buckets, old.meta.clone()).await?;
-    meta.lock = Lock { retention: default_retention(state, bucket), hold: None };
+    let buckets = (source.bucket_id(), bucket);
+    let mut meta = adopt(state, buckets, ObjectMeta { lock: Lock::default(), ..old.meta.clone() }).await?;
+    meta.lock.retention = default_retention(state, bucket);
     // The copy is local, and must be readable without a restore of its own.
     if meta.storage_class.is_archive() || old.bodies().iter().any(|body| body.tier.is_some()) {
         meta.storage_class = StorageClass::default();
     }
+    let keeps_acl = !rollback.guards_access || current.as_ref().is_some_and(|current| current.acl == meta.acl);
+    let has_withheld_grants = !keeps_acl && withhold_grants(&mut meta, bucket, rollback.is_in_place);
     let default = Kms(state).default_of(bucket).filter(|_| meta.seal.is_empty());
     let mode = CommitMode::NewObject(WriteCondition::Always);
     let writer = ObjectWriter::new(state, (bucket, &locator), mode, default).await?;
@@ -66,19 +70,9 @@ pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> 
         return Err(ErrorCode::AccessDenied.into());
     }
 
-    let lookup = Lookup {
-        locator: locator.clone(),
-        version: VersionSelector::Current,
-        body: false,
-        range: ReadRange::All,
-    };
-    let is_changed = match state.gateway.call(locator.pg, lookup).await {
-        Ok(current) => !is_same(&current.meta, &meta, method.as_ref()),
-        Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => true,
-        Err(error) => return Err(error.into()),
-    };
+    let is_changed = current.is_none_or(|current| !is_same(&current, &meta, method.as_ref()));
     if is_changed {
-        check_readable(state, &old.meta)?;
+        check_readable(if rollback.uses_history { past } else { request }, &old.meta)?;
     }
     if is_changed && !is_set(request, "dry-run") {
         let (mut feed, mut parts) = (LocalFeed::new(&old), old.parts.iter());
@@ -91,25 +85,38 @@ pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> 
             false => writer.write_parts(meta, &mut feed, next_part).await??,
         }
     }
-    Ok(Reversion { is_changed })
+    Ok(Reversion { is_changed, has_withheld_grants })
 }
 
-/// Checks that a write at this site adds a version.
-pub(super) fn check_bucket(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
-    let refuse = |message| Err(S3Error::new(ErrorCode::InvalidBucketState, message));
-    if bucket.settings.versioning != Versioning::Enabled {
-        return refuse("The bucket's versioning is not enabled.");
+async fn current_object(request: &Request<'_>, locator: &ObjectLocator) -> Result<Option<ObjectMeta>, EngineError> {
+    let lookup = Lookup {
+        locator: locator.clone(),
+        version: VersionSelector::Current,
+        body: false,
+        range: ReadRange::All,
+    };
+    match request.state.gateway.call(locator.pg, lookup).await {
+        Ok(current) => Ok(Some(current.meta)),
+        Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => Ok(None),
+        Err(error) => Err(error),
     }
-    check_stored_here(request.state, bucket)?;
-    let snapshot = request.state.snapshot.borrow();
-    if snapshot.services.sites.as_ref().is_some_and(|sites| sites.is_read_only()) {
-        return Err(ErrorCode::SiteReadOnly.into());
+}
+
+/// Removes the grants to others than the owners of the object and of `bucket`. A client may have added
+/// them just before it deleted the object. Only a copy `in_place` keeps its owner. Returns whether
+/// any account has lost access.
+fn withhold_grants(meta: &mut ObjectMeta, bucket: &Bucket, is_in_place: bool) -> bool {
+    let Some(old) = auth::object_acl(meta) else { return false };
+    let mut acl = if is_in_place { old.clone() } else { Acl::private(&bucket.owner) };
+    let is_owner = |grant: &Grant, owner: &str| {
+        matches!(&grant.grantee, Grantee::Id(id) if **id == *owner || **id == *bucket.owner)
+    };
+    let owner = acl.owner.clone();
+    acl.grants.retain(|grant| is_owner(grant, &owner));
+    if acl != old {
+        meta.acl = if acl.is_private_of(&bucket.owner) { Box::default() } else { acl.encode().into_bytes().into() };
     }
-    let is_home_only = bucket.services.placement.is_some_and(|it| it.mode == SiteMode::Home);
-    if is_home_only && !snapshot.services.is_home_of(bucket) {
-        return refuse("Only the bucket's home site writes to it.");
-    }
-    Ok(())
+    old.owner != owner || !old.grants.iter().all(|grant| is_owner(grant, &owner))
 }
 
 fn method_of(meta: &ObjectMeta) -> Option<Method> {

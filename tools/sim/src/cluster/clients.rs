@@ -189,7 +189,7 @@ pub async fn get(entry: &dyn EntryPoint, key: u64) -> Result<u64, EngineError> {
         FoundBody::None => Bytes::new(),
         FoundBody::Bytes(bytes) => bytes,
         FoundBody::Extents(body) => {
-            let rows = || locator(key).rows(found.meta.version.map(|version| version.id));
+            let rows = || locator(key).rows(&found.meta);
             BodySource::new(&gateway, body, pg_of(key), rows).read_range(0, bytes).await?
         }
         FoundBody::Coded(body, set) => {

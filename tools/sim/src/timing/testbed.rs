@@ -240,7 +240,7 @@ impl Testbed {
         let _pin = PinGuard::for_lookup(gateway, pg, &found);
         let source = match found.body {
             FoundBody::Coded(body, set) => BodySource::coded(gateway, body, pg, *set),
-            FoundBody::Extents(body) => BodySource::new(gateway, body, pg, || locator.rows(None)),
+            FoundBody::Extents(body) => BodySource::new(gateway, body, pg, || locator.rows(&found.meta)),
             body => panic!("only large bodies are read, not {body:?}"),
         };
         let mut reads = VecDeque::new();

@@ -317,7 +317,7 @@ fn read_slowly(case: &Case) -> bool {
     let lists_count = settings.ownership != Ownership::Enforced;
     match case.needs {
         Needs::Nothing => true,
-        Needs::BucketOwner => owns_bucket,
+        Needs::BucketOwner | Needs::History => owns_bucket,
         Needs::Bucket(wanted) => {
             let list = settings.acl.as_ref().filter(|_| lists_count);
             owns_bucket || list.is_some_and(|list| is_known_as(&list.owner) || grants(list, wanted))

@@ -1,6 +1,7 @@
 //! The control plane's part of the background services: remotes, change feeds and sites, and the
 //! outbox rules that follow from them.
 
+pub(crate) mod history;
 mod kms;
 mod ledger;
 mod ledger_names;
@@ -20,6 +21,11 @@ use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, SharedMap};
 use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
 
+pub use self::history::{
+    BackupSnapshot, BucketHistory, BucketHistoryChange, BucketSnapshot, HistoryChange, HistoryError,
+    PENDING_MS_MAX, SNAPSHOTS_MAX, SnapshotPeriod, SnapshotSchedule, SnapshotState, StoreHistory, 
+    snapshot_repairs,
+};
 pub use self::kms::{KMS_KEYS_MAX, KmsChange, KmsKey, KmsKeyVersion};
 pub(crate) use self::ledger::freeze_ledgers;
 pub use self::ledger::{
@@ -180,6 +186,9 @@ pub struct BucketServices {
     /// The ledger, if the bucket is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ledger: Option<Arc<Ledger>>,
+    /// The undelete window, the schedule and the snapshots, if the bucket has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<Arc<BucketHistory>>,
 }
 
 impl BucketServices {
@@ -227,6 +236,8 @@ pub enum ServiceChange {
     Rewrap(RewrapChange),
     /// Changes the tier of the storage class with this name.
     Tier(String, TierChange),
+    /// Changes an undelete window, a snapshot or a schedule.
+    History(HistoryChange),
 }
 
 impl From<ServiceChange> for Command {
@@ -338,6 +349,7 @@ impl Snapshot {
             }
             ServiceChange::ResumeLifecycle(name) => return self.resume_lifecycle(name.as_deref()),
             ServiceChange::Ledger(change) => return ledger::change_ledger(self, change, compile),
+            ServiceChange::History(change) => return history::change_history(self, change),
             ServiceChange::Kms(change) => Arc::make_mut(&mut self.services).change_kms(change)?,
             ServiceChange::Restore(change) => restore::change_restore(self, change, compile)?,
             ServiceChange::Rewrap(change) => rewrap::change_rewrap(self, change)?,

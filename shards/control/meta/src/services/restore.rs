@@ -84,7 +84,12 @@ pub fn export_for_backup(state: &Snapshot) -> String {
         restore_pieces: SharedMap::default(),
         ..Services::clone(&state.services)
     });
-    let exported = Snapshot { cluster: Arc::default(), locks: Arc::default(), services, ..state.clone() };
+    let exported = Snapshot {
+        cluster: Arc::default(),
+        locks: Arc::default(),
+        services,
+        ..super::history::without_history(state)
+    };
     let (mut tables, text) = (ExportedRecords::default(), |bytes| String::from_utf8(bytes).expect("JSON"));
     for write in records::all(&exported) {
         if let TableWrite::Record(table, key, Some(value)) = write {

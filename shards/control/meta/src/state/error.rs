@@ -4,7 +4,7 @@ use stria_accounts::AccountError;
 use stria_bucket::settings::Conflict;
 
 use super::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX, CONFIGS_MAX};
-use crate::services::{ServiceError, shared_size::CROWDED_BYTES};
+use crate::services::{HistoryError, ServiceError, shared_size::CROWDED_BYTES};
 
 /// The reason why the state machine rejected a command. Nothing changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,6 +53,9 @@ pub enum MetaError {
     /// A change of a remote, a change feed or the sites was rejected.
     #[error(transparent)]
     Service(#[from] ServiceError),
+    /// A change of an undelete window, a snapshot or a schedule was rejected.
+    #[error(transparent)]
+    History(#[from] HistoryError),
     /// A hold refuses the command.
     #[error("The operator has paused changes while the drives are being copied. Try again later.")]
     Held,

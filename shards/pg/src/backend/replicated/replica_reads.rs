@@ -9,7 +9,7 @@ use bytes::Bytes;
 use stria_base::{DataId, PgId};
 use stria_engine::{
     Call, EngineError, Operation, Reply,
-    calls::{FindCopy, Lookup},
+    calls::{FindCopy, Lookup, LookupAsOf},
     keys,
 };
 use stria_env::{
@@ -83,7 +83,10 @@ impl<E: Env> ReplicaReads<E> {
     /// Executes a call on the local engine. If that fails to read a small body, the body is fetched
     /// from another replica and the call is repeated.
     pub(crate) async fn execute_with_fallback(&self, pg: PgId, call: Call) -> Reply {
-        let reads_body = matches!(&call, Call::Lookup(Lookup { body: true, .. }) | Call::FindPart(_));
+        let reads_body = match &call {
+            Call::Lookup(lookup) | Call::LookupAsOf(LookupAsOf { lookup, .. }) => lookup.body,
+            call => matches!(call, Call::FindPart(_)),
+        };
         let retry = reads_body.then(|| call.clone());
         let reply = call.run(&self.shard.engine).await;
         let is_unreadable = matches!(
@@ -107,7 +110,12 @@ impl<E: Env> ReplicaReads<E> {
             Call::Lookup(lookup) => {
                 let found = Lookup { body: false, ..lookup.clone() }.run(engine).await;
                 let Ok(found) = found else { return false };
-                lookup.locator.rows(found.meta.version.map(|version| version.id))
+                lookup.locator.rows(&found.meta)
+            }
+            Call::LookupAsOf(LookupAsOf { lookup, as_of }) => {
+                let head = LookupAsOf { lookup: Lookup { body: false, ..lookup.clone() }, as_of: *as_of };
+                let Ok(found) = head.run(engine).await else { return false };
+                lookup.locator.rows(&found.meta)
             }
             Call::FindPart(part) => vec![keys::part(part.locator.bucket, part.id, part.number)],
             _ => return false,
@@ -119,25 +127,47 @@ impl<E: Env> ReplicaReads<E> {
                 _ => None,
             });
             let Some(unreadable) = unreadable else { continue };
-            store.request_body_check(pg, &key);
-            for drive in other_replicas(&self.shard, pg) {
-                let rows = fetch_rows(&self.shard, drive, pg, std::slice::from_ref(&key)).await;
-                if let Some(RemoteBody::Inline(id, bytes)) = rows.into_iter().next().map(|row| row.body)
-                    && id == unreadable
-                {
-                    let body = format_args!("{:032x}", id.0);
-                    tracing::warn!(
-                        pg = pg.0,
-                        body,
-                        replica = self.shard.describe_drive(drive),
-                        "failed to read an object's body; using another replica"
-                    );
-                    engine.cache().borrow_mut().keep_fetched(id, bytes);
-                    return true;
-                }
+            if let Ok(Some(bytes)) = self.fetch_small_body(pg, &key, unreadable).await {
+                engine.cache().borrow_mut().keep_fetched(unreadable, bytes);
+                return true;
             }
         }
         false
+    }
+
+    /// Fetches the inline body `id` of the row `key`, whose local copy is unreadable, and has that
+    /// repaired. Returns `None` if all other replicas have responded without it.
+    pub(crate) async fn fetch_small_body(
+        &self,
+        pg: PgId,
+        key: &[u8],
+        id: DataId,
+    ) -> Result<Option<Bytes>, EngineError> {
+        let shard = &self.shard;
+        shard.store().request_body_check(pg, key);
+        let mut silent = BTreeSet::from_iter(shard.replica(pg).mapping().acting.iter().copied());
+        silent.remove(&shard.drive());
+        for drive in other_replicas(shard, pg) {
+            let request = FetchRows { pg, keys: vec![key.into()] };
+            let Ok(fetched) = shard.call_within(drive, pg, request, timeouts::REPLICA_READ).await else {
+                continue;
+            };
+            silent.remove(&drive);
+            if let Some(RemoteBody::Inline(found, bytes)) =
+                fetched.rows.into_iter().next().map(|row| row.body)
+                && found == id
+            {
+                let (body, replica) = (format_args!("{:032x}", id.0), shard.describe_drive(drive));
+                tracing::warn!(
+                    pg = pg.0,
+                    body,
+                    replica,
+                    "failed to read an object's body; using another replica"
+                );
+                return Ok(Some(bytes));
+            }
+        }
+        if silent.is_empty() { Ok(None) } else { Err(EngineError::Unreachable) }
     }
 }
 
@@ -163,19 +193,6 @@ pub(crate) async fn locate_copy<E: Env>(
     let request = LocateBody { pg, keys: keys.to_vec(), id };
     let body = view.call_within(drive, pg, request, timeouts::REPLICA_READ).await.ok()??;
     Some(BodyLocation::Remote(drive).applied_to(*body))
-}
-
-/// Fetches rows from `drive` with a short timeout, because a client is waiting. Returns an empty
-/// list on any error.
-async fn fetch_rows<E: Env>(
-    view: &ClusterView<E>,
-    drive: DriveId,
-    pg: PgId,
-    keys: &[Box<[u8]>],
-) -> Vec<RemoteRow> {
-    let request = FetchRows { pg, keys: keys.to_vec() };
-    let fetched = view.call_within(drive, pg, request, timeouts::REPLICA_READ).await;
-    fetched.map(|fetched| fetched.rows).unwrap_or_default()
 }
 
 /// Reads a local row in the form in which it is sent to other drives, with its body if that is

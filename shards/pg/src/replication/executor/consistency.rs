@@ -16,6 +16,7 @@ use stria_base::{PgId, consistency::WriteConsistency};
 use stria_engine::{
     EngineError, Operation, Reply,
     calls::{Found, FoundBody, LookupOnReplica, WrittenEarly},
+    keys,
 };
 use stria_env::{Env, sync::race};
 use stria_placement::min_replicas;
@@ -181,7 +182,7 @@ impl<E: Env> CallExecutor<E> {
             return Err(DeliveryFailure::WrongShard);
         }
         let visible = store.published_seq(pg);
-        let object_row = locator.rows(None);
+        let object_row = [keys::object(locator.bucket, &locator.key)];
         let _held = store.resolve(pg, &object_row).await.map_err(|_| DeliveryFailure::WrongShard)?;
         // Every change of the current version changes this row.
         if store.newest(pg, &object_row[0], |_, pending| pending.is_some()) {

@@ -26,6 +26,7 @@ impl HeldWrite {
             Expire(_) | ExpireSiteRows(_) | ImportRow(_) | MoveBody(_) | UpdateSegment(_) => {
                 Some(Self::Background)
             }
+            CollectHistory(_) => Some(Self::Background),
             CommitLayout(_) | CommitPack(_) | ReapLayouts(_) | ReplaceBody(_) => Some(Self::Background),
             // These belong to reads, or clean up after a write that has failed.
             ReportRead(_) | Unpin(_) | FindCopy(_) | RequestBodyCheck(_) | GetBucketUsage(_) => None,

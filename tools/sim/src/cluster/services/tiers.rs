@@ -115,10 +115,11 @@ impl StoredObject {
     /// Returns the object of `key`, if it has one. Returns `None` if the read fails.
     async fn read(run: &Run, key: u8) -> Option<Option<Self>> {
         let read = async move |gateway: PgClient<SimEnv>| {
-            let version = match PinnedVersion::find(&gateway, &locator(key), VersionSelector::Current).await {
-                Err(EngineError::NoSuchKey) => return Ok(None),
-                found => found?,
-            };
+            let version =
+                match PinnedVersion::find(&gateway, &locator(key), VersionSelector::Current, None).await {
+                    Err(EngineError::NoSuchKey) => return Ok(None),
+                    found => found?,
+                };
             let mut bodies = Vec::new();
             for index in 0..version.bodies().len() {
                 bodies.push(version.find_body(&gateway, index).await?.0);
