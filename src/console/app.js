@@ -11,6 +11,7 @@ import { loadSession, nowMs, session, signOut } from "./lib/session.js";
 import { uploadTray } from "./lib/uploads.js";
 import { button, empty, failure, iconButton, pageHeader } from "./lib/widgets.js";
 import { accessCheckPage } from "./pages/access-check.js";
+import { bucketHistoryPage } from "./pages/bucket-history.js";
 import { bucketRulesPage } from "./pages/bucket-rules.js";
 import { bucketSettingsPage } from "./pages/bucket-settings.js";
 import { bucketsPage } from "./pages/buckets.js";
@@ -26,10 +27,13 @@ import { performancePage } from "./pages/performance.js";
 import { policiesPage } from "./pages/policies.js";
 import { replicationPage } from "./pages/replication.js";
 import { signIn } from "./pages/sign-in.js";
+import { snapshotPage } from "./pages/snapshot.js";
 
 const BUCKET_PAGES = new Map([
   [undefined, objectsPage],
   ["object", objectPage],
+  ["history", bucketHistoryPage],
+  ["snapshots", snapshotPage],
   ["settings", bucketSettingsPage],
   ["rules", bucketRulesPage],
 ]);

@@ -1,7 +1,7 @@
 // The console's main flows, in headless Chromium under the server's own content security policy.
 //
 // The AWS SDK and the `stria` commands check what the console has done. The tests share a server
-// and run in order, after those of deployments.mjs.
+// and run in order, after those of deployments.mjs and history.mjs.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -14,6 +14,7 @@ import { after, afterEach, before, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import "./deployments.mjs";
+import "./history.mjs";
 import { LAN_HOST, ROOT, TLS_FIXTURES, Tab, launchBrowser, scratch, startServer } from "./harness.mjs";
 import { CLIENT_ID, startProvider } from "./provider.mjs";
 
@@ -179,7 +180,7 @@ describe("console", { timeout: 600_000 }, () => {
     await root.go(`buckets/${Bucket}?prefix=site/`);
     await root.click("Undo changes");
     await root.submit({ "Roll back to": to });
-    await root.see("This restores 2 objects and deletes 1 object.");
+    await root.see("This restores 2 objects and deletes 1 object in payroll.");
     assert.equal(await read("site/changed"), "bad");
     await root.submit();
     assert.deepEqual(await keys("site/"), ["site/changed", "site/deleted", "site/kept"]);
@@ -501,7 +502,7 @@ describe("console", { timeout: 600_000 }, () => {
       "hosts",
       "performance",
     ];
-    const bucketPages = ["", "/settings", "/rules", "/object?key=salaries.txt"].map(
+    const bucketPages = ["", "/history", "/snapshots/any", "/settings", "/rules", "/object?key=salaries.txt"].map(
       (path) => `buckets/${Bucket}${path}`,
     );
     for (const route of [...pages, ...bucketPages]) {

@@ -29,6 +29,17 @@ const STANDALONE_PAGES = [
   ["object", "buckets/media/object?key=mountains.svg"],
   ["share", "buckets/media/object?key=notes.md", (tab) => tab.click("Share")],
   ["archived", "buckets/media/object?key=archive.tar"],
+  ["history", "buckets/media/history"],
+  ["no-history", "buckets/logs/history"],
+  ["snapshot", "buckets/media/snapshots/before-cleanup"],
+  ["snapshot-object", "buckets/media/snapshots/before-cleanup?key=notes.md"],
+  ["restore", "buckets/media/snapshots/before-cleanup", (tab) => tab.click("Restore 2025")],
+  [
+    "confirm-restore",
+    "buckets/media/snapshots/before-cleanup",
+    (tab) => tab.click("Restore notes.md").then(() => tab.submit({ "Into bucket": "backups" })),
+  ],
+  ["delete-bucket", "buckets/media/settings", (tab) => tab.click("Delete bucket")],
   ["settings", "buckets/media/settings"],
   ["rules", "buckets/media/rules"],
   ["lifecycle", "buckets/media/rules", (tab) => tab.click("Edit lifecycle rule")],
@@ -77,6 +88,11 @@ async function populate({ s3, cli }) {
     await put("mountains.svg", FIGURE, { ContentType: "image/svg+xml", Tagging: "team=design" });
   await put("notes.md", "# Notes\n\nOriginals are in the folder of their year.\n");
   await put("archive.tar", randomBytes(900_000), { StorageClass: "GLACIER" });
+  await cli("snapshot", "create", Bucket, "before-cleanup");
+  await cli("snapshot", "schedule", Bucket, "--daily", "7");
+  await cli("history", "window", Bucket, "24h");
+  const [{ VersionId }] = (await s3.listObjectVersions({ Bucket, Prefix: "intro.mp4" })).Versions;
+  await s3.deleteObject({ Bucket, Key: "intro.mp4", VersionId });
   await s3.deleteObject({ Bucket, Key: "old.pdf" });
   for (const i of [1, 2, 3]) await s3.putObject({ Bucket: "audit", Key: `entry-${i}`, Body: `entry ${i}` });
   const Transitions = [{ Days: 90, StorageClass: "GLACIER" }];

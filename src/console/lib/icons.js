@@ -16,6 +16,7 @@ const PATHS = {
   file: "M6 3h8l5 5v13H6zM14 3v5h5",
   folder: "M3 5.5h6.5l2 2.5H21v11H3z",
   group: `${circle(9, 8.5, 3.5)}M2.5 20a6.5 5.5 0 0 1 13 0M16 5.2a3.5 3.5 0 0 1 0 6.6M18 15.3q3.5 1.3 3.5 4.7`,
+  history: "M4 12a8 8 0 1 0 2.6-5.9L4 8.5M4 4v4.5h4.5M12 8v4.5l3 1.8",
   info: `${circle(12, 12, 9)}M12 11v5.5M12 7.7v.1`,
   key: `${circle(8, 15.5, 4.5)}M11.3 12.2 19.5 4M16 7.5l3 3`,
   ledger: "M5 3h14v18H5zM9 8h6M9 12h6M9 16h3",

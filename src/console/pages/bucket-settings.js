@@ -4,11 +4,12 @@ import { getConfig, iam, putConfig, s3, s3Request, unless } from "../lib/api.js"
 import { h, navigate } from "../lib/dom.js";
 import { checkbox, confirmDialog, field, fieldRow, form } from "../lib/form.js";
 import { bytes, count, prettyJson } from "../lib/format.js";
+import { discardHistory, loadHistory } from "../lib/history.js";
 import { actions, button, card, meter, muted, panel } from "../lib/widgets.js";
 import { list } from "../lib/xml.js";
 import { bucketHeader } from "./buckets.js";
 import { tagForm } from "./object.js";
-import { deletePrefix } from "./objects.js";
+import { deletePrefix, listPage } from "./objects.js";
 
 const GIB = 2 ** 30;
 
@@ -143,12 +144,39 @@ async function policyForm(target) {
   );
 }
 
-function deleteBucket(bucket) {
-  const submit = async ({ name, withContents }) => {
+/** Deletes a bucket. Its history is discarded only once nothing else keeps the bucket. */
+async function removeBucket(bucket, withHistory) {
+  try {
+    await s3("DELETE", { bucket });
+  } catch (error) {
+    if (error.code !== "BucketNotEmpty") throw error;
+    const versions = await unless([403], listPage(bucket, true, { "max-keys": 1 }));
+    if (versions?.entries.length > 0) throw new Error("The bucket still has objects or versions.");
+    if (!versions || !(await hasHistory(bucket))) throw error;
+    if (!withHistory) {
+      throw new Error(
+        "The bucket has no objects, but it still has snapshots, or its undelete window keeps deleted objects. " +
+          "Delete its history too, or delete the snapshots and wait until the window has passed.",
+      );
+    }
+    await discardHistory(bucket);
+    await s3("DELETE", { bucket });
+  }
+}
+
+async function hasHistory(bucket) {
+  const history = await unless([403], loadHistory(bucket));
+  return history?.window.seconds > 0 || history?.snapshots.length > 0;
+}
+
+async function deleteBucket(bucket) {
+  const submit = async ({ name, withContents, withHistory }) => {
     if (name !== bucket) throw new Error("The name does not match.");
     if (withContents) await deletePrefix(bucket, "", true);
-    await s3("DELETE", { bucket });
+    await removeBucket(bucket, withHistory);
   };
+  const historyHint = "A bucket cannot be deleted while it has snapshots, or its undelete window keeps objects.";
+  const offersHistory = await hasHistory(bucket).catch(() => false);
   confirmDialog(
     {
       title: `Delete ${bucket}?`,
@@ -159,6 +187,7 @@ function deleteBucket(bucket) {
     },
     field("name", "Type the bucket's name", { required: true }),
     checkbox("withContents", "Also delete all its objects and versions", false),
+    offersHistory && checkbox("withHistory", "Also delete its snapshots and history", false, historyHint),
   );
 }
 
@@ -181,7 +210,7 @@ export function bucketSettingsPage({ path: [bucket] }) {
       encryptionForm,
     ),
     setting("Object lock", "Protects versions from deletion for a period, or during a legal hold.", lockForm),
-    setting("Quota", "Rejects writes beyond these limits. Old versions count towards the size.", (_, reload) =>
+    setting("Quota", "Rejects writes beyond these limits. The size includes versions and history.", (_, reload) =>
       quotaForm(`arn:aws:s3:::${bucket}`, reload),
     ),
     setting("Block public access", "Overrides policies and ACLs that would let everyone in.", publicAccessForm),

@@ -4,10 +4,12 @@ import { admin, listBuckets, putConfig, s3, unless } from "../lib/api.js";
 import { fill, h, navigate } from "../lib/dom.js";
 import { checkbox, field, form, formDialog } from "../lib/form.js";
 import { bytes, number, time } from "../lib/format.js";
+import { loadHistory, setWindow } from "../lib/history.js";
 import { saveSession, session } from "../lib/session.js";
 import { button, card, empty, link, namedLink, pageHeader, panel, table, tabs, toast } from "../lib/widgets.js";
 
 const PLACES_MAX = 10;
+const WINDOW_SECONDS = 86_400;
 
 /** The settings of a field for the name of a bucket. */
 export const BUCKET_NAME = {
@@ -19,18 +21,29 @@ export const BUCKET_NAME = {
 export function bucketHeader(bucket, current, buttons) {
   const sections = [
     ["Objects", ["buckets", bucket]],
+    ["History", ["buckets", bucket, "history"]],
     ["Settings", ["buckets", bucket, "settings"]],
     ["Rules", ["buckets", bucket, "rules"]],
   ];
   return [pageHeader({ title: bucket, trail: [link("Buckets", ["buckets"])], buttons }), tabs(sections, current)];
 }
 
+/** Gives a new bucket an undelete window, unless the store's default has given it a longer one. */
+async function startWindow(bucket) {
+  if ((await loadHistory(bucket)).window.seconds < WINDOW_SECONDS) await setWindow(bucket, WINDOW_SECONDS);
+}
+
 function createBucket() {
-  const submit = async ({ bucket, isVersioned, isLocked }) => {
+  const submit = async ({ bucket, isVersioned, isLocked, hasWindow }) => {
     await s3("PUT", { bucket }, { headers: isLocked ? { "x-amz-bucket-object-lock-enabled": "true" } : {} });
     if (isVersioned && !isLocked) {
       await putConfig({ bucket }, "versioning", "VersioningConfiguration", { Status: "Enabled" }).catch((error) =>
         toast(`The bucket was created without versioning. ${error.message}`, "bad"),
+      );
+    }
+    if (hasWindow) {
+      await startWindow(bucket).catch((error) =>
+        toast(`The bucket was created, but its undelete window could not be set. ${error.message}`, "bad"),
       );
     }
     return bucket;
@@ -45,6 +58,7 @@ function createBucket() {
       false,
       "Allow retention periods and legal holds. Includes versioning, and is permanent.",
     ),
+    checkbox("hasWindow", "Undelete window", true, "Keep whatever is overwritten or deleted for 24 hours."),
   );
 }
 
@@ -97,6 +111,7 @@ async function bucketList() {
     usage && ["Objects", ({ Name }) => number(usage.get(Name)?.objects), "number optional"],
     usage && ["Size", ({ Name }) => bytes(usage.get(Name)?.bytes), "number"],
     reclaimableColumn(usage, "Noncurrent versions", "noncurrent_versions", "noncurrent_bytes"),
+    reclaimableColumn(usage, "History", "history_objects", "history_bytes"),
     reclaimableColumn(usage, "Incomplete uploads", "uploads", "upload_bytes"),
     ["Created", ({ CreationDate }) => time(CreationDate), "number optional"],
   ];

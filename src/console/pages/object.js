@@ -71,10 +71,9 @@ function isArchived(headers) {
 
 const noPreview = (...reason) => empty("file", "No preview", ...reason);
 
-async function preview(target, headers) {
+export async function preview(target, headers) {
   const type = headers["content-type"] ?? "";
   const size = Number(headers["content-length"]);
-  if (isArchived(headers)) return noPreview("This object is archived. Restore it to read it.");
   if (size === 0) return noPreview("This object is empty.");
   const uncached = { "response-cache-control": "no-store" };
   const tag =
@@ -109,7 +108,7 @@ async function preview(target, headers) {
   ];
 }
 
-function details({ key, versionId }, headers) {
+export function details({ key, versionId }, headers) {
   const metadata = Object.entries(headers).filter(([name]) => name.startsWith("x-amz-meta-"));
   const quotedDate = (name) => headers[name]?.match(/expiry-date="([^"]+)"/)?.[1];
   const [expires, restoredUntil] = [quotedDate("x-amz-expiration"), quotedDate("x-amz-restore")];
@@ -306,7 +305,9 @@ async function content(target, reload) {
         "div.panel",
         card(
           { title: "Preview" },
-          panel(() => preview(target, headers)),
+          isArchived(headers)
+            ? noPreview("This object is archived. Restore it to read it.")
+            : panel(() => preview(target, headers)),
         ),
         card(
           { title: "Tags" },
@@ -329,7 +330,7 @@ export function objectPage({ path: [bucket], query: { key, version } }) {
   const remove = () =>
     confirmDialog({
       title: `Delete ${fileName(key)}?`,
-      text: "It can be restored only if the bucket has versioning.",
+      text: "It can be restored only if the bucket has versioning, an undelete window, or a snapshot with it.",
       submit: () => s3("DELETE", { bucket, key }),
       then: () => navigate(["buckets", bucket], { prefix: key.slice(0, key.lastIndexOf("/") + 1) }),
       done: "Deleted",

@@ -107,22 +107,28 @@ export function download(target) {
   });
 }
 
-/** Returns links to the bucket and to each folder above `key`. */
-export function folderLinks(bucket, key, query = {}) {
+/** Returns links to the bucket and to each folder above `key`. `route` is the page that lists them. */
+export function folderLinks(bucket, key, query = {}, route = ["buckets", bucket]) {
   const names = key.split("/").slice(0, -1);
   const folderLink = (name, i) =>
-    link(name || "(empty)", ["buckets", bucket], { ...query, prefix: `${names.slice(0, i + 1).join("/")}/` });
-  return [link(bucket, ["buckets", bucket], query), ...names.map(folderLink)];
+    link(name || "(empty)", route, { ...query, prefix: `${names.slice(0, i + 1).join("/")}/` });
+  return [link(bucket, route, query), ...names.map(folderLink)];
 }
 
-class ObjectBrowser {
+export class ObjectBrowser {
   /** The rows that are loaded, and the parameters of the next page. */
   rows = [];
   next = null;
   selected = new Set();
 
-  constructor(bucket, { prefix = "", deleted }) {
+  /**
+   * `snapshot` makes the browser read-only. It has the snapshot's `name`, the `route` of its page,
+   * and a function that returns the `controls` of a row. `bucket` is then its alias.
+   */
+  constructor(bucket, /** @type {Options} */ { prefix = "", deleted }, snapshot = null) {
     this.bucket = bucket;
+    this.snapshot = snapshot;
+    this.route = snapshot?.route ?? ["buckets", bucket];
     this.prefix = prefix;
     this.folder = folderOf(prefix);
     this.showsDeleted = Boolean(deleted);
@@ -178,10 +184,10 @@ class ObjectBrowser {
 
   nameCell({ key, isFolder, isDeleteMarker, storageClass }) {
     const name = key.slice(this.folder.length) || key;
-    if (isFolder) return namedLink("folder", name, ["buckets", this.bucket], { ...this.view, prefix: key });
+    if (isFolder) return namedLink("folder", name, this.route, { ...this.view, prefix: key });
     return h(
       "div.inline",
-      namedLink("file", name, ["buckets", this.bucket, "object"], { key }),
+      namedLink("file", name, this.snapshot ? this.route : [...this.route, "object"], { key }),
       isDeleteMarker && badge("Deleted", "warning"),
       storageClass && storageClass !== "STANDARD" && badge(storageClass),
     );
@@ -213,17 +219,18 @@ class ObjectBrowser {
       return h("input", { type: "checkbox", "aria-label": label, checked, onchange });
     };
     const selectAll = selector("Select all", selectable, () => this.draw().querySelector("input").focus());
+    const selectOne = (row) => !row.isDeleteMarker && selector(`Select ${fileName(row.key)}`, [row]);
     const columns = [
-      [selectAll, (row) => !row.isDeleteMarker && selector(`Select ${fileName(row.key)}`, [row]), "selector"],
+      !this.snapshot && [selectAll, selectOne, "selector"],
       ["Name", (row) => this.nameCell(row)],
       ["Size", (row) => bytes(row.size), "number"],
       ["Modified", (row) => time(row.modified), "number optional"],
-      ["", (row) => this.controlsCell(row), "controls"],
+      ["", this.snapshot?.controls ?? ((row) => this.controlsCell(row)), "controls"],
     ];
-    const nothing =
-      this.prefix === this.folder
-        ? empty("upload", "Nothing here yet", "Drop files or folders on this page, or choose Upload.")
-        : empty("search", "No name starts with this prefix");
+    const emptyFolder = this.snapshot
+      ? empty("folder", "The snapshot has nothing here")
+      : empty("upload", "Nothing here yet", "Drop files or folders on this page, or choose Upload.");
+    const nothing = this.prefix === this.folder ? emptyFolder : empty("search", "No name starts with this prefix");
     const more =
       this.next &&
       actions(
@@ -248,7 +255,7 @@ class ObjectBrowser {
       }
     };
     const contents = folders.length > 0 ? `This includes everything in ${count(folders.length, "folder")}. ` : "";
-    const text = `${contents}Deleted objects can be restored only if the bucket has versioning.`;
+    const text = `${contents}Only versioning, an undelete window or a snapshot can bring deleted objects back.`;
     confirmDialog({ title: `Delete ${count(rows.length, "item")}?`, text, submit, done: "Deleted" });
   }
 
@@ -258,7 +265,7 @@ class ObjectBrowser {
     const existing = uploads.filter(({ key }) => listed.has(key));
     const submit = () => enqueueUploads(uploads);
     if (existing.length > 0) {
-      const text = `${fileName(existing[0].key)} already exists. Without versioning, its present content will be lost.`;
+      const text = `${fileName(existing[0].key)} already exists. Without versioning or history, it will be lost.`;
       confirmDialog({ title: `Replace ${count(existing.length, "object")}?`, label: "Replace", text, submit });
     } else if (uploads.length > 0) {
       submit();
@@ -275,9 +282,9 @@ class ObjectBrowser {
 
   search(text) {
     const prefix = this.folder + text;
-    if (text.includes("/")) return navigate(["buckets", this.bucket], { ...this.view, prefix });
+    if (text.includes("/")) return navigate(this.route, { ...this.view, prefix });
     this.prefix = prefix;
-    history.replaceState(null, "", href(["buckets", this.bucket], { ...this.view, prefix }));
+    history.replaceState(null, "", href(this.route, { ...this.view, prefix }));
     this.listing.reload();
   }
 
@@ -291,13 +298,15 @@ class ObjectBrowser {
     };
     const onkeydown = ({ key, target }) => key === "Enter" && this.search(target.value);
     const value = this.prefix.slice(this.folder.length);
-    const onchange = ({ target }) =>
-      navigate(["buckets", this.bucket], { deleted: target.checked && "1", prefix: this.prefix });
+    const onchange = ({ target }) => navigate(this.route, { deleted: target.checked && "1", prefix: this.prefix });
+    const folders = folderLinks(this.snapshot?.name ?? this.bucket, this.folder, this.view, this.route);
     return h(
       "div.toolbar",
-      h("nav.trail", { "aria-label": "Folders" }, folderLinks(this.bucket, this.folder, this.view)),
-      this.deleteButton,
-      field("deleted", "Show deleted", { type: "checkbox", value: this.showsDeleted, onchange }),
+      h("nav.trail", { "aria-label": "Folders" }, folders),
+      !this.snapshot && [
+        this.deleteButton,
+        field("deleted", "Show deleted", { type: "checkbox", value: this.showsDeleted, onchange }),
+      ],
       h("input", {
         type: "search",
         placeholder: label,

@@ -115,6 +115,12 @@ function usableSpaceTile({ drives, usable_bytes: usable }) {
   );
 }
 
+/** Returns the problem that history holds space, for a store that is short of it. */
+function historyProblem(sample) {
+  const held = sample.sum("stria_bucket_history_bytes");
+  return [held > 0, "warning", `Undelete windows and snapshots hold ${bytes(held)}; see stria history status.`];
+}
+
 function queueProblems(sample) {
   const failed = sample.sum("stria_outbox_failed");
   const oldest = Math.max(0, ...sample.series("stria_outbox_oldest_seconds").map(({ value }) => value));
@@ -192,9 +198,11 @@ function clusterTiles({ drives, failures_tolerated: tolerated }) {
 
 function contentTiles(sample) {
   const buckets = sample.series("stria_bucket_objects").length;
+  const historyBytes = sample.sum("stria_bucket_history_bytes");
+  const included = historyBytes > 0 ? `old versions and ${bytes(historyBytes)} of history` : "old versions";
   return [
     tile("Objects", number(sample.sum("stria_bucket_objects")), muted(`in ${count(buckets, "bucket")}`)),
-    tile("Stored", bytes(sample.sum("stria_bucket_bytes")), muted("including old versions")),
+    tile("Stored", bytes(sample.sum("stria_bucket_bytes")), muted(`including ${included}`)),
   ];
 }
 
@@ -222,6 +230,9 @@ function overview(health, cluster, sample, charts, ofJobs) {
   const hasLostData = ofJobs.some(([applies, tone]) => applies && tone === "bad");
   const isHealthy = health.status === "ok" && !cluster?.pgs_degraded && !cluster?.pgs_unavailable && !hasLostData;
   const status = isHealthy ? "Healthy" : capitalize(health.status === "ok" ? "degraded" : health.status);
+  const lacksSpace = cluster
+    ? cluster.drives.some((drive) => drive.is_full || isNearlyFull(drive))
+    : standaloneProblems(health, usedFraction).some(([applies]) => applies);
   const details = facts([
     ["S3 endpoint", s3Endpoint() && h("code", s3Endpoint())],
     ["Region", server.region],
@@ -254,6 +265,7 @@ function overview(health, cluster, sample, charts, ofJobs) {
         ...serverProblems(health, sample),
         ...(cluster ? clusterProblems(cluster) : standaloneProblems(health, usedFraction)),
       ],
+      buckets: lacksSpace ? [historyProblem(sample)] : [],
       replication: queueProblems(sample),
       jobs: ofJobs,
     }),

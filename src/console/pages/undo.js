@@ -1,45 +1,64 @@
-// Rolls a versioned bucket back to an earlier time, with the requests of `stria undo`.
+// Rolls a bucket back to an earlier time or a snapshot, with the requests of `stria undo`.
 //
-// It only adds versions and delete markers, and a repeated run skips the keys that are done.
+// A task has the `bucket`, the `prefix` of its keys, and either `toMs` or a `snapshot`. It may have
+// `isOneKey`, a destination `into`, and `allowsWiderAccess`. A repeated run skips the keys that are
+// done. A destination that would not keep what the run replaces gets a snapshot first.
 
-import { getConfig, s3, services } from "../lib/api.js";
+import { s3, services } from "../lib/api.js";
 import { fill, h } from "../lib/dom.js";
-import { confirmDialog, field, formDialog } from "../lib/form.js";
+import { checkbox, confirmDialog, field, formDialog, openDialog } from "../lib/form.js";
 import { count, time } from "../lib/format.js";
+import { createSnapshot, timedName } from "../lib/history.js";
 import { nowMs } from "../lib/session.js";
-import { notice, toast } from "../lib/widgets.js";
+import { actions, button, notice, toast } from "../lib/widgets.js";
 
 const CONCURRENCY = 6;
 /** The most keys with an uncertain state that the preview names. */
 const DOUBTS_MAX = 10;
 
+const destinationOf = ({ bucket, into }) => into ?? bucket;
+
+/** Returns the query parameters that the plan and its steps share. */
+function commonQuery({ toMs, snapshot, into, allowsWiderAccess }) {
+  const state = snapshot ? { snapshot: snapshot.name } : { to: String(Math.floor(toMs / 1000)) };
+  return { ...state, into, "allow-wider-access": allowsWiderAccess ? "true" : undefined };
+}
+
 /** Yields the pages of the server's plan. */
-async function* listPlan({ bucket, prefix, toMs }) {
+async function* listPlan(task) {
+  const { bucket, prefix, isOneKey } = task;
   let after;
   do {
-    const query = { to: String(Math.floor(toMs / 1000)), prefix, after };
+    const query = { ...commonQuery(task), prefix, after };
     const plan = await services("GET", "/-/v1/undo/{bucket}", { params: { bucket }, query });
+    if (isOneKey && plan.steps.length + plan.unchanged > 0) {
+      // A key comes before all others of which it is a prefix.
+      yield { ...plan, unchanged: 0, steps: plan.steps.filter(({ key }) => key === prefix) };
+      return;
+    }
     yield plan;
     after = plan.next;
   } while (after);
 }
 
-/** Carries out one step of the plan. Returns the name of its counter. */
-async function undoKey({ bucket, isDryRun }, { key, version_id: versionId, deletes }) {
+/** Carries out one step of the plan. Returns the names of the counters that it adds to. */
+async function undoKey(task, { key, version_id: versionId, deletes }) {
+  const { bucket, isDryRun } = task;
   if (deletes) {
-    if (!isDryRun) await s3("DELETE", { bucket, key });
-    return "deleted";
+    if (!isDryRun) await s3("DELETE", { bucket: destinationOf(task), key });
+    return ["deleted"];
   }
-  if (!versionId) return "unchanged";
-  const query = { versionId, "dry-run": String(isDryRun) };
+  if (!versionId) return ["unchanged"];
+  const query = { ...commonQuery(task), versionId, "dry-run": String(isDryRun) };
   const reverted = await services("POST", "/-/v1/revert/{bucket}/{key}", { params: { bucket, key }, query });
-  return reverted.is_changed ? "restored" : "unchanged";
+  return [reverted.is_changed ? "restored" : "unchanged", ...(reverted.has_withheld_grants ? ["withheld"] : [])];
 }
 
 /** Rolls back all keys and counts them. It shows its progress in `status`, and stops if that is closed. */
 async function undo(task, status) {
-  const counts = { restored: 0, deleted: 0, unchanged: 0, uncertain: 0 };
+  const counts = { restored: 0, deleted: 0, unchanged: 0, uncertain: 0, withheld: 0 };
   const doubts = [];
+  let isReversible = true;
   const advance = (counter, keys) => {
     if (!status.isConnected) throw new Error("The rollback was stopped.");
     counts[counter] += keys;
@@ -47,6 +66,7 @@ async function undo(task, status) {
   };
   async function* listSteps() {
     for await (const plan of listPlan(task)) {
+      isReversible &&= plan.is_reversible;
       advance("unchanged", plan.unchanged);
       yield* plan.steps;
     }
@@ -54,17 +74,17 @@ async function undo(task, status) {
   const steps = listSteps();
   const work = async () => {
     for await (const step of steps) {
-      const counter = await undoKey(task, step).catch((error) => {
+      const counters = await undoKey(task, step).catch((error) => {
         throw new Error(`${step.key}: ${error.message}`);
       });
-      advance(counter, 1);
+      for (const counter of counters) advance(counter, 1);
       if (!step.doubt) continue;
       counts.uncertain += 1;
       if (doubts.length < DOUBTS_MAX) doubts.push(`${step.key}: ${step.doubt}.`);
     }
   };
   await Promise.all(Array.from({ length: CONCURRENCY }, work));
-  return { ...counts, doubts };
+  return { ...counts, doubts, isReversible };
 }
 
 function doubtNotice(uncertain, doubts) {
@@ -75,35 +95,96 @@ function doubtNotice(uncertain, doubts) {
   return notice("warning", paragraphs);
 }
 
-const statusLine = () => h("p.muted", { role: "status" });
-
-function confirmUndo(task, { restored, deleted, uncertain, doubts }, reload) {
-  if (restored + deleted + uncertain === 0) return toast("Nothing has changed since that time.");
-  const status = statusLine();
-  const text =
-    `This restores ${count(restored, "object")} and deletes ${count(deleted, "object")}. ` +
-    "No version is removed, so you can undo it. Keep this dialog open; if it is interrupted, start it again.";
-  const submit = () => undo({ ...task, isDryRun: false }, status).finally(reload);
-  const title = `Roll back to ${time(task.toMs)}?`;
-  const warning = uncertain > 0 && doubtNotice(uncertain, doubts);
-  confirmDialog({ title, text, label: "Roll back", submit, done: "Rolled back" }, warning, status);
+function withheldNotice(withheld) {
+  const text = `The ACL grants of ${count(withheld, "object")} are withheld, because they may have been revoked since.`;
+  return notice("warning", text);
 }
 
-/** Asks for a time, shows what would change, and rolls back after a confirmation. */
-export async function undoDialog(bucket, prefix, reload) {
-  if ((await getConfig({ bucket }, "versioning")).Status !== "Enabled") {
-    throw new Error("Only a bucket with versioning can be rolled back.");
+const statusLine = () => h("p.muted", { role: "status" });
+
+function reportUndo(title, { withheld }) {
+  if (withheld === 0) return toast(title);
+  openDialog(title, (close) => [withheldNotice(withheld), actions(button("Done", close, { kind: "primary" }))]);
+}
+
+function confirmUndo(task, { restored, deleted, uncertain, withheld, doubts, isReversible }, reload) {
+  const { snapshot } = task;
+  if (restored + deleted + uncertain === 0) {
+    return toast(snapshot ? "Nothing differs from the snapshot." : "Nothing has changed since that time.");
   }
+  const [status, destination, safetyName] = [statusLine(), destinationOf(task), timedName("before-undo")];
+  const text =
+    `This restores ${count(restored, "object")} and deletes ${count(deleted, "object")} in ${destination}. ` +
+    (isReversible ? "The bucket keeps what is replaced, so you can undo it. " : "") +
+    "Keep this dialog open; if it is interrupted, start it again.";
+  let hasSafetySnapshot = false;
+  const submit = async ({ takesSnapshot }) => {
+    if (takesSnapshot && !hasSafetySnapshot) {
+      await createSnapshot(destination, safetyName).catch((error) => {
+        throw new Error(`Nothing was changed, because the snapshot could not be taken. ${error.message}`);
+      });
+      hasSafetySnapshot = true;
+    }
+    return undo({ ...task, isDryRun: false }, status).finally(reload);
+  };
+  const [title, label, done] = snapshot
+    ? [`Restore from ${snapshot.name}?`, "Restore", "Restored"]
+    : [`Roll back to ${time(task.toMs)}?`, "Roll back", "Rolled back"];
+  const safetyHint = `The snapshot ${safetyName} keeps what this replaces or deletes, which is otherwise lost.`;
+  confirmDialog(
+    { title, text, label, submit, then: (counts) => reportUndo(done, counts) },
+    uncertain > 0 && doubtNotice(uncertain, doubts),
+    withheld > 0 && withheldNotice(withheld),
+    !isReversible && checkbox("takesSnapshot", "Take a snapshot first", true, safetyHint),
+    status,
+  );
+}
+
+/** Asks for the rest of a task, shows what would change, and carries it out after a confirmation. */
+function previewDialog({ title, given, reload }, ...fields) {
   const status = statusLine();
-  const submit = async ({ to, prefix }) => {
-    const task = { bucket, prefix, toMs: new Date(to).getTime(), isDryRun: true };
-    if (task.toMs > nowMs()) throw new Error("Choose a time in the past.");
-    return { task, counts: await undo(task, status) };
+  const submit = async ({ to, into, ...values }) => {
+    const toMs = to && new Date(to).getTime();
+    if (toMs > nowMs()) throw new Error("Choose a time in the past.");
+    const task = { ...given, ...values, toMs, into: into === given.bucket ? undefined : into, isDryRun: true };
+    const counts = await undo(task, status).catch((error) => {
+      throw error.code === "WiderAccess" ? new Error(`${error.message} To go on, allow wider access.`) : error;
+    });
+    return { task, counts };
   };
   formDialog(
-    { title: "Undo changes", label: "Preview", submit, then: ({ task, counts }) => confirmUndo(task, counts, reload) },
-    field("to", "Roll back to", { type: "datetime-local", step: 1, required: true, hint: "In your local time." }),
-    field("prefix", "Prefix", { value: prefix, hint: "Optional. Other keys stay as they are." }),
+    { title, label: "Preview", submit, then: ({ task, counts }) => confirmUndo(task, counts, reload) },
+    fields,
+    field("into", "Into bucket", { value: given.bucket, required: true, hint: "This bucket, or another that exists." }),
+    checkbox(
+      "allowsWiderAccess",
+      "Allow wider access",
+      false,
+      "Restore ACL grants, and go on even if tags or a bucket policy could let more people read the objects.",
+    ),
     status,
+  );
+}
+
+const prefixField = (value) => field("prefix", "Prefix", { value, hint: "Optional. Other keys stay as they are." });
+
+/** Rolls back to a time, from the bucket's versions or its undelete window. */
+export function undoDialog(bucket, prefix, reload) {
+  previewDialog(
+    { title: "Undo changes", given: { bucket }, reload },
+    field("to", "Roll back to", { type: "datetime-local", step: 1, required: true, hint: "In your local time." }),
+    prefixField(prefix),
+  );
+}
+
+/** Restores the keys with a prefix from a snapshot, or with `isOneKey` only the key `prefix`. */
+export function restoreDialog({ bucket, snapshot, prefix = "", isOneKey = false }, reload = () => {}) {
+  const subject = isOneKey ? ["This restores ", h("code", prefix)] : "This restores the objects";
+  const additions = isOneKey ? "." : ". In the same bucket, it also deletes those that were added since.";
+  previewDialog(
+    { title: `Restore from ${snapshot.name}`, given: { bucket, snapshot, prefix, isOneKey }, reload },
+    h("p", subject, ` as of ${time(snapshot.created_ms)}`, additions),
+    snapshot.is_damaged && notice("warning", "This snapshot is damaged, so it may lack objects that existed then."),
+    !isOneKey && prefixField(prefix),
   );
 }
