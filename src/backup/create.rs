@@ -1,7 +1,12 @@
-//! Creates a backup: scans every PG, and copies the bodies that the previous backup lacks.
+//! Creates a backup: scans every PG in one snapshot, and copies the bodies that the previous backup
+//! lacks.
 //!
-//! An object may change between the scan of its row and the read of its body. The server therefore
-//! sends the rows again with their bodies, as they are at that moment, and those are kept.
+//! The tags, the key envelope or the location of an object may change between the scan of its row
+//! and the read of its body. The server therefore sends the rows again with their bodies, and those
+//! are kept.
+//!
+//! A PG is in the backup wholly or not at all. The buckets of a missing PG are marked as
+//! unavailable, and keep the objects of their other PGs.
 
 use std::{
     collections::BTreeSet,
@@ -14,8 +19,7 @@ use stria_api::{
     backup::{ExportedMetadata, StoreInfo},
     routes::{Call, ExportMetadata, ReadObjects},
 };
-use stria_base::hash::hash64;
-use stria_client::retry::retry;
+use stria_base::{BucketId, PgId, hash::hash64, ids::pg_in_bucket};
 use stria_engine::{
     backup::{RowGroup, RowsPage, ScanCursor, ScannedRow},
     tier::SegmentKey,
@@ -27,8 +31,9 @@ use crate::{
     endpoint::sized,
     pack::{CHUNK_BYTES, Chunk, PackId, PackReader, PackSequence, PackWriter, encode},
     previous::PreviousPg,
-    protocol::{Frame, Message, unexpected_frame},
+    protocol::{Frame, Message},
     repository::{Contents, FORMAT, StoredObject, StoredRow, describe, print_time},
+    snapshot::{Hosts, Snapshot},
     tiers::{ReferencedSegments, make_local},
     transfer::{Transfer, show_on_stderr},
 };
@@ -54,13 +59,16 @@ fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
-/// Backs up the store behind `server`, which may be any host of a cluster.
+/// Backs up the store behind `server`, which may be any host of a cluster. A PG is read through the
+/// one of `hosts` that has its primary, and otherwise through `server`.
 ///
 /// # Errors
-/// If the store or the repository stays unavailable, the repository belongs to another store, or a
-/// bucket is resharded. The next backup reuses most of the bodies that a failed one has copied.
+/// If the whole store or the repository stays unavailable, the repository belongs to another store,
+/// the snapshot lapses, or a bucket is resharded. The next backup reuses most of the bodies that a
+/// failed one has copied.
 pub fn create(
     server: &Endpoint,
+    hosts: &[Endpoint],
     repository: &Repository,
     options: CreateOptions,
 ) -> Result<Outcome, BackupError> {
@@ -76,8 +84,13 @@ pub fn create(
     }
     let sequence = PackSequence { started_ms, ..PackSequence::default() };
     let transfer = Transfer::new("backup", (store.pg_count.into(), "PGs"), options.transfer);
+    let snapshot = Snapshot::begin(server)?;
+    let hosts = Hosts::ask(&snapshot, hosts, &transfer)?;
     let new_copier = || Copier {
         server,
+        snapshot: &snapshot,
+        hosts: &hosts,
+        counted: Totals::default(),
         store: &store,
         transfer: &transfer,
         keeps_tier_pointers: options.keeps_tier_pointers,
@@ -89,25 +102,30 @@ pub fn create(
     };
     let copied = transfer.run(|pgs| {
         let (mut copier, mut reader, mut indexes) = (new_copier(), PackReader::new(storage), Vec::new());
-        for pg in pgs {
+        for pg in pgs.filter(|pg| snapshot.has(*pg)) {
             let resumed = checkpointed.get(&pg).map_or(&[][..], Vec::as_slice);
             copier.previous = PreviousPg::load(&mut reader, &existing, previous.index(pg), resumed)?;
-            indexes.push((pg, copier.copy_pg(pg)?));
+            indexes.extend(copier.copy_if_available(pg)?);
         }
         copier.writer.flush()?;
         Ok((indexes, copier.referenced, copier.segments))
     })?;
 
     // The metadata comes last, so that it has every bucket, key and tier that a row refers to.
-    let metadata = export_metadata(server)?;
+    let mut metadata = export_metadata(server)?;
     check_stable(&store, &metadata.store)?;
     let mut copier = new_copier();
     let mut contents = Contents { pgs: vec![None; store.pg_count.into()], ..Contents::default() };
-    for (indexes, referenced, segments) in copied {
-        indexes.into_iter().for_each(|(pg, index)| contents.pgs[pg] = index);
+    let mut missing_pgs = BTreeSet::from_iter((0..store.pg_count).map(PgId));
+    for (pgs, referenced, segments) in copied {
+        for CopiedPg { pg, index } in pgs {
+            contents.pgs[pg] = index;
+            missing_pgs.remove(&PgId(pg as u16));
+        }
         copier.referenced.extend(referenced);
         contents.segments.merge(segments);
     }
+    mark_unavailable(&mut metadata.store, &missing_pgs)?;
     let (root, packs) = copier.finish(repository, &metadata, &mut contents)?;
     let mut manifest = Manifest {
         format: FORMAT,
@@ -123,12 +141,29 @@ pub fn create(
         tier_pointers: contents.segments.bodies(),
         packs,
         contents: String::new(),
+        unavailable_buckets: metadata.store.unavailable_buckets().len() as u64,
     };
     manifest.contents = keys.seal(&manifest.context(), &root)?;
+    // A deleted snapshot never returns, so this proves that it has outlasted all reads.
+    snapshot.renew()?;
     repository.commit(&manifest)?;
     // If the repository forbids this, pruning deletes them.
     let _ = checkpoint::delete_up_to(storage, manifest.started_ms);
     Ok(transfer.outcome(manifest, &metadata.store))
+}
+
+/// Marks the buckets that may have objects in `missing_pgs`. Fails if no PG has been copied.
+fn mark_unavailable(store: &mut StoreInfo, missing_pgs: &BTreeSet<PgId>) -> Result<(), BackupError> {
+    if missing_pgs.len() == usize::from(store.pg_count) {
+        return Err(BackupError::Invalid(
+            "no placement group is available\nhint: check `stria cluster status`".into(),
+        ));
+    }
+    for (id, bucket) in store.buckets.iter_mut().filter(|(_, bucket)| bucket.only_at.is_none()) {
+        let mut pgs = (0..bucket.pgs).map(|nth| pg_in_bucket(BucketId(*id), nth, store.pg_count));
+        bucket.is_unavailable = pgs.any(|pg| missing_pgs.contains(&pg));
+    }
+    Ok(())
 }
 
 /// Fetches the metadata. It has no size limit, because the number of accounts has none.
@@ -195,9 +230,20 @@ fn previous_backup(
     Ok(Default::default())
 }
 
+/// A PG that has been read to its end.
+struct CopiedPg {
+    pg: usize,
+    /// `None` if it has no rows.
+    index: Option<Chunk>,
+}
+
 /// One thread of a backup.
 struct Copier<'a> {
     server: &'a Endpoint,
+    snapshot: &'a Snapshot<'a>,
+    hosts: &'a Hosts<'a>,
+    /// The objects of the current PG that `transfer` has counted.
+    counted: Totals,
     store: &'a StoreInfo,
     transfer: &'a Transfer,
     keeps_tier_pointers: bool,
@@ -237,12 +283,33 @@ impl Copier<'_> {
         }
     }
 
+    fn count(&mut self, object: &StoredObject) {
+        let totals = Totals::of(object);
+        self.counted.objects += totals.objects;
+        self.counted.bytes += totals.bytes;
+        self.transfer.count(totals);
+    }
+
+    /// Copies a PG. If it stays unavailable, drops what has been copied of it.
+    fn copy_if_available(&mut self, pg: usize) -> Result<Option<CopiedPg>, BackupError> {
+        self.counted = Totals::default();
+        let earlier_segments = std::mem::take(&mut self.segments);
+        let copied = self.copy_pg(pg);
+        let segments = std::mem::replace(&mut self.segments, earlier_segments);
+        if let Err(BackupError::PgUnavailable) = copied {
+            self.transfer.discount(self.counted);
+            return Ok(None);
+        }
+        self.segments.merge(segments);
+        Ok(Some(CopiedPg { pg, index: copied? }))
+    }
+
     /// Copies a PG, and returns its index unless it has no rows.
     fn copy_pg(&mut self, pg: usize) -> Result<Option<Chunk>, BackupError> {
         let (mut cursor, mut index) = (Some(ScanCursor::default()), Vec::new());
         let (mut open, mut open_bytes) = (Vec::new(), 0);
         while let Some(position) = cursor {
-            let page = self.scan(pg, position)?;
+            let page = self.scan(pg, &position)?;
             cursor = page.next;
             for object in self.copy_objects(pg, &page.groups)? {
                 self.referenced.extend(object.iter().flat_map(|row| &row.body).map(|chunk| chunk.pack));
@@ -266,8 +333,8 @@ impl Copier<'_> {
         (!index.is_empty()).then(|| self.store_chunk(&encode(&index))).transpose()
     }
 
-    fn scan(&self, pg: usize, cursor: ScanCursor) -> Result<RowsPage, BackupError> {
-        let mut page = self.server.scan(pg, cursor)?;
+    fn scan(&self, pg: usize, cursor: &ScanCursor) -> Result<RowsPage, BackupError> {
+        let mut page = self.hosts.read(pg, |host| host.scan(pg, self.snapshot.id, cursor))?;
         if !self.keeps_tier_pointers {
             // Without these rows, a restored store never deletes the segments of its original.
             page.groups.retain(|group| SegmentKey::of_row(&group.rows[0].key).is_none());
@@ -280,10 +347,10 @@ impl Copier<'_> {
     fn copy_objects(&mut self, pg: usize, groups: &[RowGroup]) -> Result<Vec<StoredObject>, BackupError> {
         self.previous.follow_rewraps(self.server, groups)?;
         let mut objects: Vec<_> = groups.iter().map(|group| self.previous.reuse(group)).collect();
-        objects.iter().flatten().for_each(|object| self.transfer.count(Totals::of(object)));
+        objects.iter().flatten().for_each(|object| self.count(object));
         let (mut failures, mut pauses) = (Vec::new(), REREAD_PAUSES_S.into_iter());
         while objects.iter().any(Option::is_none) {
-            failures = retry(|| self.fetch(pg, groups, &mut objects))?;
+            failures = self.hosts.read(pg, |host| self.fetch(host, pg, groups, &mut objects))?;
             let Some(pause) = pauses.next().filter(|_| !failures.is_empty()) else { break };
             std::thread::sleep(Duration::from_secs(pause));
         }
@@ -297,21 +364,23 @@ impl Copier<'_> {
     /// Fetches the missing objects. Returns those that the store has failed to read.
     fn fetch<'g>(
         &mut self,
+        host: &Endpoint,
         pg: usize,
         groups: &'g [RowGroup],
         objects: &mut [Option<StoredObject>],
     ) -> Result<Vec<(&'g ScannedRow, String)>, BackupError> {
         let missing: Vec<_> = groups.iter().zip(objects).filter(|(_, object)| object.is_none()).collect();
         let (mut request, mut failures) = (Vec::new(), Vec::new());
+        Message::Read(self.snapshot.id).append_to(&mut request);
         missing.iter().for_each(|(group, _)| Message::Row(group.rows[0].clone()).append_to(&mut request));
         let bytes = missing.iter().flat_map(|(group, _)| &group.rows).map(|row| row.body_bytes).sum();
         let target =
             ReadObjects::request(&[&pg.to_string()]).query("pointers", &self.keeps_tier_pointers.to_string());
-        let response = self.server.0.open(&sized(target, bytes).body(request))?;
+        let response = host.0.open(&sized(target, bytes).body(request))?;
         let mut stream = BufReader::with_capacity(64 << 10, response.into_body().into_reader());
         for (group, object) in missing {
-            match self.receive(pg, &mut stream)? {
-                Ok(received) => self.transfer.count(Totals::of(object.insert(received))),
+            match self.receive(host, pg, &mut stream)? {
+                Ok(received) => self.count(object.insert(received)),
                 Err(reason) => failures.push((&group.rows[0], reason)),
             }
         }
@@ -323,12 +392,13 @@ impl Copier<'_> {
     /// Receives one object. The inner error is the store's reason for not sending it.
     fn receive(
         &mut self,
+        host: &Endpoint,
         pg: usize,
         stream: &mut dyn Read,
     ) -> Result<Result<StoredObject, String>, BackupError> {
         let (mut object, mut pending, mut left) = (StoredObject::new(), Vec::new(), 0);
         loop {
-            match (Frame::read(stream).map_err(|error| self.server.failed(error))?, object.last_mut()) {
+            match (Frame::read(stream).map_err(|error| host.failed(error))?, object.last_mut()) {
                 (Frame::Message(Message::Row(mut row)), _) if left == 0 => {
                     if !self.keeps_tier_pointers {
                         make_local(&mut row);
@@ -350,7 +420,7 @@ impl Copier<'_> {
                 }
                 (Frame::Message(Message::ObjectEnd), _) if left == 0 => return Ok(Ok(object)),
                 (Frame::Message(Message::ObjectFailed(reason)), _) => return Ok(Err(reason)),
-                _ => return Err(self.server.failed(unexpected_frame())),
+                (other, _) => return Err(host.interrupted_by(&other)),
             }
         }
     }

@@ -25,6 +25,15 @@ pub enum BackupError {
          hint: use the encryption.keys of the store that was backed up"
     )]
     MissingKey(String),
+    /// A PG has no primary that serves.
+    #[error("a placement group is unavailable\nhint: check `stria cluster status`")]
+    PgUnavailable,
+    /// The snapshot that the backup reads does not exist any more.
+    #[error(
+        "the snapshot of the backup has lapsed, so no backup was made\n\
+         hint: run the command again; it must be able to reach the store at least once a minute"
+    )]
+    SnapshotLapsed,
     /// The operation is not possible; the text says why.
     #[error("{0}")]
     Invalid(String),

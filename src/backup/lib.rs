@@ -1,6 +1,6 @@
 //! Backups of a whole store or cluster, and their restore.
 //!
-//! [`create`] reads all rows and stored bodies through the server's `/-/v1/backup` routes, and
+//! [`create`] reads the rows and stored bodies of a snapshot through the `/-/v1/backup` routes, and
 //! writes what is new into a [`Repository`]. [`restore`] sends them to an unused store, and
 //! [`restore_objects`] some of them to one that is in use.
 //! docs/internals/format/backups.md describes a repository and the [`protocol`].
@@ -23,6 +23,7 @@ pub mod protocol;
 mod repository;
 mod restore;
 mod restore_objects;
+mod snapshot;
 mod storage;
 mod tiers;
 mod transfer;

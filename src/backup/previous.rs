@@ -117,6 +117,6 @@ impl PreviousPg {
             }
             Some(StoredRow { key: key.clone(), meta: meta.clone(), body })
         };
-        group.rows.iter().map(reuse).collect::<Option<_>>().filter(|_| !group.is_stale)
+        group.rows.iter().map(reuse).collect::<Option<_>>().filter(|_| !group.lacks_parts)
     }
 }

@@ -7,7 +7,7 @@
 use std::io::{self, Read};
 
 use serde::{Deserialize, Serialize};
-use stria_base::checksum::crc32c_seeded;
+use stria_base::{checksum::crc32c_seeded, history::SnapshotId};
 use stria_engine::backup::{RowsPage, ScanCursor, ScannedRow};
 
 pub use crate::keys::{open_reference, seal_reference};
@@ -25,16 +25,22 @@ const KIND_MESSAGE: u8 = 1;
 /// A frame other than the bytes of a body.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Message {
-    /// Asks for a page of rows.
-    Scan(ScanCursor),
+    /// Asks for a page of the rows in a snapshot.
+    Scan(SnapshotId, ScanCursor),
+    /// Asks for the objects of the following rows, as they are in a snapshot.
+    Read(SnapshotId),
     /// A page of rows.
     Page(RowsPage),
     /// A row. In a stream with bodies, data frames with exactly its body follow.
     Row(ScannedRow),
-    /// Ends the rows of one object. There were none if the object has been deleted.
+    /// Ends the rows of one object. There were none if its bucket has been deleted.
     ObjectEnd,
     /// Ends an object that cannot be read, even in the middle of a body; the text says why.
     ObjectFailed(String),
+    /// Ends a response, because the PG has no primary that serves.
+    PgUnavailable,
+    /// Ends a response, because the snapshot does not exist any more.
+    SnapshotLapsed,
     /// Ends the stream.
     End,
 }

@@ -77,9 +77,23 @@ pub struct Manifest {
     pub(crate) packs: Chunk,
     /// The sealed reference to the [`Contents`].
     pub(crate) contents: String,
+    /// The number of buckets that lack objects because they were unavailable. The metadata has their
+    /// names. Zero is not stored, so manifests without this field keep their context.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub unavailable_buckets: u64,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 impl Manifest {
+    /// Whether the store could read all objects for the backup.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.unreadable == 0 && self.unavailable_buckets == 0
+    }
+
     /// The context under which the reference to the contents is sealed: all other fields.
     pub(crate) fn context(&self) -> Vec<u8> {
         encode(&Self { contents: String::new(), ..self.clone() })
@@ -318,7 +332,7 @@ impl Repository {
             };
             newest_ms = manifest.started_ms.max(newest_ms);
             stores.insert(manifest.store.clone());
-            if is_readable && needed.is_subset(&existing) && (manifest.unreadable == 0 || counts_incomplete) {
+            if is_readable && needed.is_subset(&existing) && (manifest.is_complete() || counts_incomplete) {
                 complete.push(manifest);
             } else {
                 incomplete.push(id);

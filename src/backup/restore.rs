@@ -18,11 +18,11 @@ use stria_client::{
     Request, RequestError, Response,
     retry::{pauses, retry},
 };
-use stria_engine::backup::ScanCursor;
+use stria_engine::backup::{PRESENT, ScanCursor};
 
 use crate::{
     BackupError, Endpoint, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
-    endpoint::sized,
+    endpoint::{retry_read, sized},
     pack::{CHUNK_BYTES, Chunk, PackReader, sha256},
     protocol::{Message, append_data},
     repository::StoredRow,
@@ -40,7 +40,8 @@ const REQUEST_BYTES: u64 = 16 << 20;
 const WAITING_REQUEST_BYTES: u64 = 256 << 10;
 
 /// Restores a backup through `server`, which may be any host of a cluster. With `accepts_loss`,
-/// damaged objects are left out, and root encryption keys other than the newest may be missing.
+/// damaged objects are left out, the backup may lack buckets, and root encryption keys other than
+/// the newest may be missing.
 ///
 /// # Errors
 /// If the store is not new or does not fit the backup, the backup is damaged, or the store or the
@@ -60,6 +61,9 @@ pub fn restore(
     let (contents, metadata) = repository.open(&manifest, KeyHolder::Server(server))?;
     let store = &metadata.store;
     let id = manifest.id.as_str();
+    if !accepts_loss {
+        check_has_buckets(id, &store.unavailable_buckets())?;
+    }
     let operator = OriginalOperator {
         operator_account: store.operator_account.clone(),
         operator_id: store.operator_id.clone(),
@@ -114,12 +118,24 @@ pub fn restore(
 fn stored_bodies(server: &Endpoint, pg: usize) -> Result<BTreeSet<[u8; 32]>, BackupError> {
     let (mut cursor, mut stored) = (Some(ScanCursor::default()), BTreeSet::new());
     while let Some(position) = cursor {
-        let page = server.scan(pg, position)?;
+        let page = retry_read(|| server.scan(pg, PRESENT, &position))?;
         let rows = page.groups.iter().flat_map(|group| &group.rows).filter(|row| row.body_bytes > 0);
         stored.extend(rows.map(|row| sha256(&row.key)));
         cursor = page.next;
     }
     Ok(stored)
+}
+
+/// Refuses the backup `id` if the restore needs buckets that were `unavailable` when it was made.
+pub(crate) fn check_has_buckets(id: &str, unavailable: &[String]) -> Result<(), BackupError> {
+    if unavailable.is_empty() {
+        return Ok(());
+    }
+    Err(BackupError::Invalid(format!(
+        "backup {id} lacks objects of these buckets, which were unavailable: {}\n\
+         hint: choose another backup with --backup, or restore what this one has with --accept-loss",
+        unavailable.join(", ")
+    )))
 }
 
 fn check_fits(original: &Manifest, target: &StoreInfo) -> Result<(), BackupError> {

@@ -28,7 +28,7 @@ use crate::{
     pack::PackReader,
     protocol::Message,
     repository::{StoredObject, describe},
-    restore::{send_rows, send_when_there_is_space},
+    restore::{check_has_buckets, send_rows, send_when_there_is_space},
     tiers::is_pointer,
     transfer::Transfer,
     verify::ObjectReader,
@@ -57,7 +57,7 @@ pub struct Selection {
     pub destination: String,
     /// Whether an object with another ETag is replaced. Otherwise only missing keys are restored.
     pub overwrites: bool,
-    /// Whether damaged objects are left out.
+    /// Whether damaged objects are left out, and the bucket may have been unavailable.
     pub accepts_loss: bool,
 }
 
@@ -237,6 +237,11 @@ pub fn restore_objects(
     if let Some(site) = store.buckets.get(&record.id).and_then(|bucket| bucket.only_at.as_ref()) {
         return Err(invalid(format!("no objects of bucket {name}\nhint: use a backup of site {site}")));
     }
+    let mut unavailable_buckets = store.unavailable_buckets();
+    unavailable_buckets.retain(|unavailable| unavailable == name);
+    if !selection.accepts_loss {
+        check_has_buckets(&manifest.id, &unavailable_buckets)?;
+    }
     let (bucket, pgs) = (BucketId(record.id), selected_pgs(&record, &selection.keys, manifest.pg_count));
     let destination =
         server.call::<PrepareBucket>(&[&selection.destination], &DestinationRequest { original: record })?;
@@ -257,12 +262,16 @@ pub fn restore_objects(
         Ok(())
     })?;
     let selects_all = matches!(&selection.keys, SelectedKeys::Prefix(prefix) if prefix.is_empty());
-    if restore.selected.into_inner() == 0 && !selects_all {
+    if restore.selected.into_inner() == 0 && !selects_all && unavailable_buckets.is_empty() {
         let hint = "an object that was deleted before this backup needs --version-id or an older --backup";
         return Err(invalid(format!("no such object in bucket {name}\nhint: {hint}")));
     }
     Ok(ObjectsOutcome {
-        outcome: Outcome { buckets_elsewhere: Default::default(), ..transfer.outcome(manifest, store) },
+        outcome: Outcome {
+            buckets_elsewhere: Default::default(),
+            unavailable_buckets,
+            ..transfer.outcome(manifest, store)
+        },
         unchanged: restore.unchanged.into_inner(),
         differing: restore.differing.into_inner(),
         destination,

@@ -45,6 +45,9 @@ pub struct Outcome {
     pub problems: u64,
     /// The buckets whose objects are only at another site, each with the name of that site.
     pub buckets_elsewhere: BTreeMap<String, String>,
+    /// The buckets of which the backup lacks objects, because they were unavailable. Without keys,
+    /// only their number in the manifest is known.
+    pub unavailable_buckets: Vec<String>,
 }
 
 pub(crate) struct Transfer {
@@ -113,6 +116,12 @@ impl Transfer {
         self.show();
     }
 
+    /// Takes back the count of objects that have been dropped.
+    pub fn discount(&self, dropped: Totals) {
+        self.objects.fetch_sub(dropped.objects, Relaxed);
+        self.bytes.fetch_sub(dropped.bytes, Relaxed);
+    }
+
     /// Counts bytes of bodies as transferred, and waits as long as the rate limit demands.
     pub fn pace(&self, bytes: usize) {
         let moved = self.moved_bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64;
@@ -127,6 +136,10 @@ impl Transfer {
     /// Reports something that is left out.
     pub fn problem(&self, text: &str) {
         self.problems.fetch_add(1, Relaxed);
+        self.warn(text);
+    }
+
+    pub fn warn(&self, text: &str) {
         self.bar.suspend(|| show_on_stderr(&format!("warning: {text}")));
     }
 
@@ -145,6 +158,7 @@ impl Transfer {
             totals: self.totals(),
             problems: self.problems(),
             buckets_elsewhere: elsewhere.collect(),
+            unavailable_buckets: store.unavailable_buckets(),
         }
     }
 

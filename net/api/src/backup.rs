@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stria_base::BucketId;
+use stria_base::{BucketId, PgId, history::SnapshotId};
 use stria_engine::object::StorageClass;
 use stria_meta::BucketRecord;
 
@@ -44,6 +44,15 @@ impl StoreInfo {
         self.root_keys.iter().filter(|id| !self.unneeded_root_keys.contains(id)).cloned().collect()
     }
 
+    /// Returns the names of the buckets that were unavailable during the backup, in order.
+    #[must_use]
+    pub fn unavailable_buckets(&self) -> Vec<String> {
+        let unavailable = self.buckets.values().filter(|bucket| bucket.is_unavailable);
+        let mut names = Vec::from_iter(unavailable.map(|bucket| bucket.name.clone()));
+        names.sort();
+        names
+    }
+
     /// Returns the name of a bucket, for a message.
     #[must_use]
     pub fn bucket_name(&self, id: BucketId) -> &str {
@@ -63,6 +72,30 @@ pub struct BucketInfo {
     /// The other site that alone has the bucket's objects, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_at: Option<String>,
+    /// The number of its PGs. Older backups lack it.
+    #[serde(default)]
+    pub pgs: u16,
+    /// Whether the backup lacks objects of it, because one of its PGs was unavailable.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unavailable: bool,
+}
+
+/// The snapshot of all buckets that has been taken for a backup.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BegunBackup {
+    /// Its id.
+    pub snapshot: SnapshotId,
+    /// The PGs that are not part of it, and must not be read.
+    pub unavailable_pgs: Vec<PgId>,
+}
+
+/// The response to the renewal of a backup's snapshot.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BackupRenewal {
+    /// Whether the snapshot exists. One that does not will never exist again.
+    pub exists: bool,
+    /// The PGs that the responding host reads without asking another one.
+    pub local_pgs: Vec<PgId>,
 }
 
 /// The response to `GET backup/metadata`.

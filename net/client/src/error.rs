@@ -55,6 +55,15 @@ impl Transient for RequestError {
 }
 
 impl RequestError {
+    /// Returns the server that has failed, if it is known.
+    #[must_use]
+    pub fn endpoint(&self) -> Option<&str> {
+        match self {
+            Self::Connection { endpoint, .. } | Self::Refused { endpoint, .. } => Some(endpoint),
+            Self::Unexpected(_) => None,
+        }
+    }
+
     /// Whether a server has accepted the connection, and has closed it too early.
     #[must_use]
     pub fn is_interrupted(&self) -> bool {

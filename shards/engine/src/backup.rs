@@ -1,18 +1,18 @@
 //! Reads the rows of a PG for a backup, and writes them into another store for a restore.
 //!
-//! A scan takes many calls while clients keep writing, so it yields only rows that are valid on
-//! their own (docs/adr/2026-12-27-backup.md):
+//! A scan takes many calls while clients keep writing. It visits one bucket after the other
+//! (docs/adr/2026-12-27-backup.md):
 //!
+//! - The objects and versions are those that a snapshot sees, by key and then newest first. They
+//!   appear as live rows without a lifetime, even if they have moved to history.
 //! - The row of a versioned key's current version is left out. A restore derives it again.
-//! - A write replaces a `null` version with a row that sorts before the key's other versions. If
-//!   the scan may have missed both rows, it looks for the new one before it leaves the key.
 //! - The parts of an object follow its row. Unfinished uploads are left out.
-//! - A ledger's head is read first, and the rows of later entries are left out.
+//! - A ledger has no history. Its head is read first, and the rows of later entries are left out.
 //! - Tier segments are read after the objects, which may move to a new segment until they are
 //!   copied.
-//! - Layout, retired and fragment rows name physical locations, and are left out.
+//! - Layout, retired, fragment and cut rows have a meaning only in this store, and are left out.
 //!
-//! All other rows are copied as they are, whatever their kind. Runs on the PG's owner shard.
+//! All other rows are copied as they are when the scan reaches them. Runs on the PG's owner shard.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,10 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_base::{BucketId, PgId};
+use stria_base::{
+    BucketId, PgId,
+    history::{AsOf, SnapshotId},
+};
 use stria_env::Env;
 use stria_store::{Change, NewBody, RowView};
 use stria_tlog::TILE_WIDTH;
@@ -31,26 +34,29 @@ use crate::{
     codec::{self, decode_value},
     error::EngineError,
     facets::Backup,
+    history::{Position, VisibleRow},
     keys::{self, RESERVED_BUCKET, RowKind},
     ledger::LedgerHead,
-    object::{PartTable, VersionId},
-    reads::decode_row,
+    object::{ObjectMeta, PartTable, VersionId},
     tier::Restore,
 };
 
 /// A page ends after the object at which it has examined this many rows or holds this many bytes.
 const PAGE_ROWS: usize = 512;
 const PAGE_BYTES: usize = 256 << 10;
-/// The factor by which a page may exceed these sizes to keep the versions of one key together.
-const OVERRUN_MAX: usize = 4;
 /// A bound on the length of a row key, whose object key may double when it is escaped.
 const ROW_KEY_BYTES_MAX: usize = 4096;
+
+/// Stands for the present in a scan. No snapshot has this id, which follows every cut.
+pub const PRESENT: SnapshotId = SnapshotId(u64::MAX);
 
 /// Returns the next rows of a PG that belong in a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ScanRows {
     /// The PG.
     pub pg: PgId,
+    /// The snapshot of all buckets, whose cut the PG must have, or [`PRESENT`].
+    pub snapshot: SnapshotId,
     /// The default starts the scan.
     pub cursor: ScanCursor,
 }
@@ -58,31 +64,13 @@ pub struct ScanRows {
 /// The position of a scan. It stays valid when the PG fails over.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ScanCursor {
-    after: Box<[u8]>,
+    /// The least row key that the scan has not passed.
+    from: Box<[u8]>,
     bucket: Option<BucketId>,
     /// Set if `bucket` is a ledger.
     ledger: Option<LedgerCut>,
-    /// Set if `after` is a version of a key whose `null` version the scan has not seen.
-    key_without_null: Option<VersionsCut>,
-}
-
-impl ScanCursor {
-    /// Returns the position from which a page begins with the version `id` of `key`, if that
-    /// exists. The bucket must not be a ledger.
-    #[must_use]
-    pub fn at_version(bucket: BucketId, key: &[u8], id: VersionId) -> Self {
-        // Newer versions come first.
-        let after = keys::version(bucket, key, VersionId(id.0.saturating_add(1)));
-        Self { after, bucket: Some(bucket), ..Self::default() }
-    }
-}
-
-/// The state of a PG when the scan reached the versions of a key.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct VersionsCut {
-    published_seq: u64,
-    /// The key's first version or tombstone. Later writes have greater ids.
-    newest: VersionId,
+    /// Set while the scan is among the objects of `bucket`, which precede its other rows.
+    next_object: Option<Position>,
 }
 
 /// The size that a ledger had when the scan reached it.
@@ -127,6 +115,21 @@ impl ScannedRow {
     fn new(key: &[u8], row: RowView<'_>) -> Self {
         Self { key: key.into(), meta: row.meta.into(), body_bytes: row.body_bytes() }
     }
+
+    /// Returns the live row of the object or version `key` that `meta` describes. The cuts in a
+    /// lifetime would mean nothing to another store.
+    #[must_use]
+    pub fn of_object(bucket: BucketId, key: &[u8], meta: &ObjectMeta, body_bytes: u64) -> Self {
+        let key = match meta.version {
+            Some(version) => keys::version(bucket, key, version.id),
+            None => keys::object(bucket, key),
+        };
+        let meta = match meta.lifetime {
+            Some(_) => codec::encode(&ObjectMeta { lifetime: None, ..meta.clone() }),
+            None => codec::encode(meta),
+        };
+        Self { key, meta, body_bytes }
+    }
 }
 
 /// A row, followed by its parts if it is a multipart object.
@@ -134,14 +137,11 @@ impl ScannedRow {
 pub struct RowGroup {
     /// The rows; never empty.
     pub rows: Vec<ScannedRow>,
-    /// Whether parts are missing, as when the object was replaced during the scan.
-    pub is_stale: bool,
+    /// Whether parts are missing, so that the object cannot be read.
+    pub lacks_parts: bool,
 }
 
 /// The result of [`ScanRows`].
-///
-/// An object from before versioning may become a version row at any time. The caller must therefore
-/// read the bodies of one page before it asks for the next, which then has that row.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RowsPage {
     /// The rows. There may be none, even if more pages follow.
@@ -201,8 +201,11 @@ pub fn is_restorable(key: &[u8], meta: &[u8], has_body: bool) -> bool {
     };
     match row_kind {
         RowKind::Version if keys::version_of(bucket, key).is_none() => false,
-        _ if row_kind.has_body() => bucket != RESERVED_BUCKET && codec::decode(meta).is_some(),
-        _ => row_kind.is_backed_up() && !has_body,
+        _ if !row_kind.is_backed_up() => false,
+        _ if row_kind.has_body() => {
+            bucket != RESERVED_BUCKET && codec::decode(meta).is_some_and(|meta| meta.lifetime.is_none())
+        }
+        _ => !has_body,
     }
 }
 
@@ -210,9 +213,8 @@ pub fn is_restorable(key: &[u8], meta: &[u8], has_body: bool) -> bool {
 enum ScanStop {
     PageFull,
     NextBucket(BucketId),
-    Parts(BucketId, PartTable),
-    /// The key that the scan is leaving may have got a `null` version above this one.
-    NullVersion(VersionId),
+    /// The cursor has moved past all rows of one kind.
+    SkippedKind,
     Unreadable,
 }
 
@@ -222,9 +224,6 @@ struct PageBuilder {
     cursor: ScanCursor,
     examined: usize,
     bytes: usize,
-    /// Whether the page has an object from before versioning. It must then end before the place of
-    /// that bucket's version rows, even if there are none yet.
-    has_plain_object: bool,
     /// Whether the page has any object. It must then end before the place of the segment rows.
     has_object: bool,
 }
@@ -232,131 +231,126 @@ struct PageBuilder {
 impl PageBuilder {
     fn push(&mut self, row: ScannedRow) {
         self.bytes += row.key.len() + row.meta.len();
-        self.groups.push(RowGroup { rows: vec![row], is_stale: false });
+        self.groups.push(RowGroup { rows: vec![row], lacks_parts: false });
     }
 
-    fn is_full_before(&self, (bucket, row_kind): (BucketId, RowKind), is_same_object: bool) -> bool {
-        let factor = if is_same_object { OVERRUN_MAX } else { 1 };
-        self.examined >= factor * PAGE_ROWS
-            || self.bytes >= factor * PAGE_BYTES
-            || self.has_object && bucket == RESERVED_BUCKET
-            || self.has_plain_object && (Some(bucket), row_kind) != (self.cursor.bucket, RowKind::Object)
+    fn is_full(&self) -> bool {
+        self.examined >= PAGE_ROWS || self.bytes >= PAGE_BYTES
     }
 
-    /// Ends the versions of the cursor's key, at a time when the PG is at `published_seq`.
-    fn leave_key(&mut self, published_seq: u64) -> Option<ScanStop> {
-        let cut = self.cursor.key_without_null.take()?;
-        (cut.published_seq != published_seq).then_some(ScanStop::NullVersion(cut.newest))
+    /// Whether the row belongs to a ledger's entry that is later than the head in the backup.
+    fn is_beyond_ledger(&self, key: &[u8]) -> bool {
+        let cut = self.cursor.ledger.zip(keys::bucket_and_kind(key));
+        cut.is_some_and(|(cut, (bucket, row_kind))| !cut.covers(bucket, row_kind, key))
     }
 
-    /// Takes the next row or tombstone of a PG that is at `published_seq`.
-    fn examine(&mut self, key: &[u8], row: Option<RowView<'_>>, published_seq: u64) -> Option<ScanStop> {
+    /// Takes the next row of the PG, unless it is one of those that hold objects.
+    fn examine(&mut self, key: &[u8], row: RowView<'_>) -> Option<ScanStop> {
         let Some((bucket, row_kind)) = keys::bucket_and_kind(key) else { return Some(ScanStop::Unreadable) };
-        let is_version = row_kind == RowKind::Version;
-        if row.is_none() && !is_version {
-            return None;
-        }
-        // The keys of two versions of an object differ only in their last 16 bytes.
-        let object = &key[..key.len().saturating_sub(16)];
-        let is_same_object = is_version && self.cursor.after.starts_with(object);
-        if !is_same_object && let Some(stop) = self.leave_key(published_seq) {
-            return Some(stop);
-        }
-        if self.is_full_before((bucket, row_kind), is_same_object) {
+        if self.is_full() || self.has_object && bucket == RESERVED_BUCKET {
             return Some(ScanStop::PageFull);
         }
         self.examined += 1;
         if self.cursor.bucket != Some(bucket) {
             return Some(ScanStop::NextBucket(bucket));
         }
-        self.cursor.after = key.into();
-        if is_version && !is_same_object {
-            self.cursor.key_without_null =
-                keys::id_of_version(key).map(|newest| VersionsCut { published_seq, newest });
+        if row_kind.has_body() || !row_kind.is_backed_up() {
+            self.cursor.from = [&bucket.0.to_be_bytes()[..], &[u8::from(row_kind) + 1]].concat().into();
+            return Some(ScanStop::SkippedKind);
         }
-        let row = row?;
-        match row_kind {
-            // Parts are read with their object.
-            _ if !row_kind.is_backed_up() || row_kind == RowKind::Part => None,
-            _ if self.cursor.ledger.is_some_and(|cut| !cut.covers(bucket, row_kind, key)) => None,
-            _ if row_kind.is_object() => self.add_object(bucket, row_kind, key, row),
-            _ if row.body_bytes() > 0 => Some(ScanStop::Unreadable),
-            _ => {
-                self.push(ScannedRow::new(key, row));
-                None
-            }
+        if row.body_bytes() > 0 {
+            return Some(ScanStop::Unreadable);
         }
-    }
-
-    fn add_object(
-        &mut self,
-        bucket: BucketId,
-        row_kind: RowKind,
-        key: &[u8],
-        row: RowView<'_>,
-    ) -> Option<ScanStop> {
-        let Ok(meta) = decode_row(row) else { return Some(ScanStop::Unreadable) };
-        if row_kind == RowKind::Object && meta.version.is_some() {
-            return None;
+        self.cursor.from = [key, &[0]].concat().into();
+        if !self.is_beyond_ledger(key) {
+            self.push(ScannedRow::new(key, row));
         }
-        if meta.version.is_some_and(|version| version.is_null) {
-            self.cursor.key_without_null = None;
-        }
-        self.has_object = true;
-        self.has_plain_object |= row_kind == RowKind::Object;
-        self.push(ScannedRow::new(key, row));
-        meta.parts.map(|parts| ScanStop::Parts(bucket, parts))
+        None
     }
 }
 
 impl<E: Env> Backup<'_, E> {
     pub(crate) async fn scan_for_backup(self, call: ScanRows) -> Result<RowsPage, EngineError> {
+        let as_of = AsOf::Snapshot(call.snapshot);
         // Boxed, so that the future of every other call does not grow.
-        Box::pin(self.next_backup_page(call)).await
+        let page = Box::pin(self.next_backup_page(call.pg, as_of, call.cursor)).await?;
+        self.engine.history().check_not_deleted(RESERVED_BUCKET, as_of).map(|()| page)
     }
 
-    async fn next_backup_page(self, ScanRows { pg, cursor }: ScanRows) -> Result<RowsPage, EngineError> {
+    async fn next_backup_page(
+        self,
+        pg: PgId,
+        as_of: AsOf,
+        cursor: ScanCursor,
+    ) -> Result<RowsPage, EngineError> {
         let mut page = PageBuilder { cursor, ..PageBuilder::default() };
-        let store = &self.engine.0.store;
-        loop {
-            let (after, mut stop) = (page.cursor.after.clone(), None);
-            let scan = store.scan_rows_and_tombstones(pg, Bound::Excluded(&after), |key, row| {
-                stop = page.examine(key, row, store.published_seq(pg));
+        while !page.is_full() {
+            if let Some((bucket, start)) = page.cursor.bucket.zip(page.cursor.next_object.take()) {
+                page.cursor.next_object = self.add_objects(pg, bucket, as_of, start, &mut page).await?;
+                continue;
+            }
+            let (from, mut stop) = (page.cursor.from.clone(), None);
+            let scan = self.engine.0.store.scan_rows(pg, Bound::Included(&from), |key, row| {
+                stop = page.examine(key, row);
                 if stop.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
             scan.await?;
-            match stop.or_else(|| page.leave_key(store.published_seq(pg))) {
+            match stop {
                 None if !page.has_object => return Ok(RowsPage { groups: page.groups, next: None }),
-                None | Some(ScanStop::PageFull) => {
-                    return Ok(RowsPage { groups: page.groups, next: Some(page.cursor) });
-                }
+                None | Some(ScanStop::PageFull) => break,
                 Some(ScanStop::Unreadable) => return Err(EngineError::UnreadableRow),
                 Some(ScanStop::NextBucket(bucket)) => self.enter_bucket(pg, bucket, &mut page).await?,
-                Some(ScanStop::Parts(bucket, parts)) => self.add_parts(pg, bucket, &parts, &mut page).await?,
-                Some(ScanStop::NullVersion(floor)) => self.add_null_version(pg, floor, &mut page).await?,
+                Some(ScanStop::SkippedKind) => {}
             }
         }
+        Ok(RowsPage { groups: page.groups, next: Some(page.cursor) })
     }
 
-    /// Adds the `null` version of the cursor's key, if it has one that is newer than `floor`.
-    async fn add_null_version(
+    /// Adds objects from `start` on. Returns the place of the next one, unless the bucket has ended.
+    async fn add_objects(
         self,
         pg: PgId,
-        floor: VersionId,
+        bucket: BucketId,
+        as_of: AsOf,
+        start: Position,
+        page: &mut PageBuilder,
+    ) -> Result<Option<Position>, EngineError> {
+        let mut scan = self.engine.history().scan(pg, bucket, as_of, start, PAGE_ROWS - page.examined);
+        for row in scan.next_round().await?.unwrap_or_default() {
+            self.add_object(pg, bucket, &row, page).await?;
+            if page.is_full() {
+                // An object without versions changes its rank if it becomes the `null` version.
+                let rank = if row.head.is_versioned { row.position.rank } else { u128::MAX };
+                return Ok(Some(Position::after(&row.position.key, rank)));
+            }
+        }
+        if scan.next.is_some() {
+            // The round has examined enough rows, even if the snapshot sees few of them.
+            page.examined = PAGE_ROWS;
+        }
+        Ok(scan.next)
+    }
+
+    async fn add_object(
+        self,
+        pg: PgId,
+        bucket: BucketId,
+        row: &VisibleRow,
         page: &mut PageBuilder,
     ) -> Result<(), EngineError> {
-        let Some(bucket) = page.cursor.bucket else { return Ok(()) };
-        let Some((key, _)) = keys::version_of(bucket, &page.cursor.after) else { return Ok(()) };
-        let locator = ObjectLocator { pg, bucket, key: key.into() };
-        let add = self.engine.read_null_version(&locator, |row_key, row| {
-            let is_newer = keys::id_of_version(row_key) > Some(floor);
-            if is_newer { page.add_object(bucket, RowKind::Version, row_key, row) } else { None }
-        });
-        let stop = add.await?.flatten();
-        match stop {
+        page.examined += 1;
+        if page.is_beyond_ledger(&row.row_key) {
+            return Ok(());
+        }
+        let meta = codec::decode(&row.meta).ok_or(EngineError::UnreadableRow)?;
+        // The backup must try to read a lost body, and not take the object for an empty one.
+        let is_lost = row.removal.is_some_and(|removal| removal.is_lost);
+        let body_bytes = if is_lost { meta.size.max(1) } else { row.body_bytes };
+        page.has_object = true;
+        page.push(ScannedRow::of_object(bucket, &row.position.key, &meta, body_bytes));
+        match &meta.parts {
+            Some(parts) => self.add_parts(pg, bucket, parts, page).await,
             None => Ok(()),
-            Some(ScanStop::Parts(bucket, parts)) => self.add_parts(pg, bucket, &parts, page).await,
-            Some(_) => Err(EngineError::UnreadableRow),
         }
     }
 
@@ -370,6 +364,8 @@ impl<E: Env> Backup<'_, E> {
         let key = keys::ledger(bucket, RowKind::LedgerHead, 0, 0);
         let _held = self.engine.0.store.resolve(pg, &[&key]).await?;
         (page.cursor.bucket, page.cursor.ledger) = (Some(bucket), None);
+        page.cursor.from = bucket.0.to_be_bytes().into();
+        page.cursor.next_object = (bucket != RESERVED_BUCKET).then(Position::default);
         if let Some(row) = self.engine.0.store.row(pg, &key, |row| row.map(|row| ScannedRow::new(&key, row)))
         {
             let head: LedgerHead = decode_value(&row.meta).ok_or(EngineError::UnreadableRow)?;
@@ -397,7 +393,7 @@ impl<E: Env> Backup<'_, E> {
             ControlFlow::Continue(())
         });
         scan.await?;
-        group.is_stale = group.rows.len() != 1 + usize::from(parts.part_count());
+        group.lacks_parts = group.rows.len() != 1 + usize::from(parts.part_count());
         Ok(())
     }
 

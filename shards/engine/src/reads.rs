@@ -161,18 +161,17 @@ impl<E: Env> Engine<E> {
         self.read_row(locator.pg, &row_key, range).await?.ok_or(EngineError::NoSuchVersion)
     }
 
-    /// Calls `read` with the key and the visible version row of a key's `null` version, if any.
-    pub(crate) async fn read_null_version<T>(
+    /// The version row of a key's `null` version, if it has one.
+    async fn read_null_version(
         &self,
         locator: &ObjectLocator,
-        mut read: impl FnMut(&[u8], RowView<'_>) -> T,
-    ) -> Result<Option<T>, EngineError> {
+        range: Option<ReadRange>,
+    ) -> Result<Option<RowSnapshot>, EngineError> {
         let store = &self.0.store;
         let prefix = keys::versions_from(locator.bucket, &locator.key, None);
         while let Some(row_key) = store.null_version(locator.pg, &prefix).await? {
             let seq = store.published_seq(locator.pg);
-            let _held = store.resolve(locator.pg, &[&row_key]).await?;
-            let found = store.row(locator.pg, &row_key, |row| row.map(|row| read(&row_key, row)));
+            let found = self.read_row(locator.pg, &row_key, range).await?;
             // In a paged PG, a write may have replaced the version while its row was being read.
             if found.is_some() || store.published_seq(locator.pg) == seq {
                 return Ok(found);
@@ -270,10 +269,9 @@ impl<E: Env> Engine<E> {
                     self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key), range).await?;
                 match current.filter(|seen| seen.meta.version.is_none()) {
                     Some(seen) => seen,
-                    None => {
-                        let read = self.read_null_version(locator, |_, row| snapshot_row(Some(row), range));
-                        Box::pin(read).await?.flatten().ok_or(EngineError::NoSuchVersion)??
-                    }
+                    None => Box::pin(self.read_null_version(locator, range))
+                        .await?
+                        .ok_or(EngineError::NoSuchVersion)?,
                 }
             }
             (None, VersionSelector::Id(id)) => self.read_version_row(locator, id, range).await?,

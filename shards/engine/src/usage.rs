@@ -99,7 +99,8 @@ impl BucketUsage {
 
 /// Returns the number and the size of the objects in the two kinds of history rows.
 pub(crate) fn history_amount(groups: [PrefixUsage; 2]) -> Amount {
-    let amounts = groups.map(|it| Amount { bytes: it.body_bytes.saturating_add(it.part_bytes), objects: it.rows });
+    let amounts =
+        groups.map(|it| Amount { bytes: it.body_bytes.saturating_add(it.part_bytes), objects: it.rows });
     amounts[0].plus(amounts[1])
 }
 

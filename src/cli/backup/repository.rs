@@ -11,6 +11,7 @@ use stria_backup::{
 };
 use stria_base::{counted, units::print_size};
 use stria_bench::report::format;
+use stria_client::{REQUEST_TIMEOUT, S3Client, agent::agent};
 use stria_sse::RootKeys;
 
 use super::selection::{self, SelectionArgs};
@@ -28,7 +29,7 @@ const CONNECTIONS_MAX: usize = 256;
 #[derive(Subcommand)]
 pub enum RepositoryVerb {
     /// Back up a running store or cluster into an encrypted repository, copying only what it lacks.
-    /// Exit codes: 0 complete; 1 failed; 3 some objects were unreadable
+    /// Exit codes: 0 complete; 1 failed; 3 some buckets were unavailable, or objects unreadable
     Add {
         #[command(flatten)]
         location: Location,
@@ -38,6 +39,9 @@ pub enum RepositoryVerb {
         /// Leave the data in cold tiers out; the backup then depends on them
         #[arg(long)]
         tier_pointers: bool,
+        /// Read each placement group from the one of these S3 endpoints that has its primary
+        #[arg(long, value_name = "URL", value_delimiter = ',')]
+        hosts: Vec<String>,
         #[command(flatten)]
         transfer: TransferArgs,
         #[command(flatten)]
@@ -59,7 +63,7 @@ pub struct PruneArgs {
     /// Keep this many complete backups, and all newer ones
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     keep: u32,
-    /// Also count backups that lack unreadable objects
+    /// Also count backups that lack unreadable objects or unavailable buckets
     #[arg(long)]
     accept_loss: bool,
     /// Authenticate the backups with these root keys [default: through the running store]
@@ -126,7 +130,7 @@ pub struct RestoreArgs {
     /// The backup, as `stria backup list` shows it [default: the newest]
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-    /// Leave out damaged objects, and restore even without older root keys
+    /// Leave out damaged objects, and restore even without older root keys or unavailable buckets
     #[arg(long)]
     accept_loss: bool,
     #[command(flatten)]
@@ -146,15 +150,26 @@ enum Work {
 impl RepositoryVerb {
     pub fn run(self) -> Outcome {
         match self {
-            Self::Add { location, full, tier_pointers, transfer, server } => {
+            Self::Add { location, full, tier_pointers, hosts, transfer, server } => {
                 let repository = location.open()?;
                 let options = CreateOptions {
                     is_full: full,
                     keeps_tier_pointers: tier_pointers,
                     transfer: transfer.options()?,
                 };
-                let created = stria_backup::create(&endpoint(&server.target()?)?, &repository, options);
-                Ok(report(Work::Backup, &created.map_err(advise_on_outage)?))
+                let server = endpoint(&server.target()?)?;
+                let hosts: Result<Vec<_>, _> = hosts.iter().map(|url| other_host(&server, url)).collect();
+                let created = stria_backup::create(&server, &hosts?, &repository, options);
+                let created = created.map_err(advise_on_outage)?;
+                if !created.unavailable_buckets.is_empty() {
+                    eprintln!(
+                        "error: backup {} lacks objects of these buckets, which are unavailable: {}\n\
+                         hint: check `stria cluster status`, and take another backup once they are available",
+                        created.manifest.id,
+                        created.unavailable_buckets.join(", ")
+                    );
+                }
+                Ok(report(Work::Backup, &created))
             }
             Self::List(location) => {
                 let table = list(&location.open()?)?;
@@ -231,7 +246,7 @@ pub fn restore(args: RestoreArgs, target: &Target) -> Outcome {
 
 fn report(work: Work, outcome: &Transferred) -> Report {
     let is_authenticated = work != Work::Verification { is_authenticated: false };
-    let Transferred { manifest, totals, problems, buckets_elsewhere } = outcome;
+    let Transferred { manifest, totals, problems, buckets_elsewhere, unavailable_buckets } = outcome;
     let document = json!({
         "id": manifest.id,
         "objects": totals.objects,
@@ -240,6 +255,8 @@ fn report(work: Work, outcome: &Transferred) -> Report {
         "root_keys": manifest.root_keys,
         "problems": problems,
         "unreadable": manifest.unreadable,
+        "unavailable_buckets": manifest.unavailable_buckets,
+        "unavailable_bucket_names": unavailable_buckets,
         "tier_pointers": manifest.tier_pointers,
         "buckets_elsewhere": buckets_elsewhere,
         "authenticated": is_authenticated,
@@ -248,7 +265,7 @@ fn report(work: Work, outcome: &Transferred) -> Report {
     if !is_authenticated {
         text += "not verified    its authenticity; --encryption-keys or --online checks that, and names damaged objects\n";
     }
-    Report::new(text, document).with_problem(*problems > 0 || manifest.unreadable > 0)
+    Report::new(text, document).with_problem(*problems > 0 || !manifest.is_complete())
 }
 
 fn verify(args: VerifyArgs) -> Outcome<Transferred> {
@@ -277,7 +294,7 @@ fn advise(error: BackupError) -> BackupError {
 fn advise_on_outage(error: BackupError) -> BackupError {
     match &error {
         BackupError::Request(request) if request.is("ServiceUnavailable") => BackupError::Invalid(format!(
-            "{error}\nhint: a backup needs every placement group; check `stria cluster status`"
+            "{error}\nhint: a backup must change the metadata to take its snapshot; check `stria cluster status`"
         )),
         _ => error,
     }
@@ -285,6 +302,21 @@ fn advise_on_outage(error: BackupError) -> BackupError {
 
 fn endpoint(target: &Target) -> Result<Endpoint, String> {
     target.s3(CONNECTIONS_MAX).map(Endpoint)
+}
+
+/// Returns another host of the store behind `server`, with the same credentials.
+fn other_host(server: &Endpoint, url: &str) -> Result<Endpoint, String> {
+    let scheme = if server.0.endpoint.starts_with("https://") { "https://" } else { "http://" };
+    let url = url.trim_end_matches('/');
+    let endpoint = if url.contains("://") { url.to_owned() } else { format!("{scheme}{url}") };
+    if !endpoint.starts_with(scheme) {
+        return Err(format!(
+            "invalid host '{url}'\nhint: use {scheme}HOST:PORT, as for the store's endpoint"
+        ));
+    }
+    // The agent of a local server would accept any certificate.
+    let agent = agent(REQUEST_TIMEOUT, CONNECTIONS_MAX);
+    Ok(Endpoint(S3Client { agent, endpoint, ..server.0.clone() }))
 }
 
 /// Refuses the remote locations of restic, rclone and scp, such as `s3:HOST/BUCKET`. As directories
@@ -337,13 +369,37 @@ fn list(repository: &Repository) -> Result<Table, BackupError> {
     }
     let mut table = Table::new(
         "backups",
-        &["id", "objects", "bytes", "written_bytes", "unreadable", "tier_pointers", "pg_count"],
+        &[
+            "id",
+            "objects",
+            "bytes",
+            "written_bytes",
+            "unreadable",
+            "unavailable_buckets",
+            "tier_pointers",
+            "pg_count",
+        ],
     );
     for id in repository.ids()? {
         match repository.manifest(&id) {
-            Ok(Manifest { totals, written_bytes, unreadable, tier_pointers, pg_count, .. }) => {
-                let numbers =
-                    [totals.objects, totals.bytes, written_bytes, unreadable, tier_pointers, pg_count.into()];
+            Ok(Manifest {
+                totals,
+                written_bytes,
+                unreadable,
+                unavailable_buckets,
+                tier_pointers,
+                pg_count,
+                ..
+            }) => {
+                let numbers = [
+                    totals.objects,
+                    totals.bytes,
+                    written_bytes,
+                    unreadable,
+                    unavailable_buckets,
+                    tier_pointers,
+                    pg_count.into(),
+                ];
                 table.push([json!(id)].into_iter().chain(numbers.map(Value::from)).collect());
             }
             Err(error @ BackupError::Damaged(_)) => eprintln!("warning: {error}"),
@@ -354,7 +410,7 @@ fn list(repository: &Repository) -> Result<Table, BackupError> {
 }
 
 fn render(work: Work, outcome: &Transferred) -> String {
-    let Transferred { manifest, totals, problems, buckets_elsewhere } = outcome;
+    let Transferred { manifest, totals, problems, buckets_elsewhere, unavailable_buckets } = outcome;
     let (id, size) = (
         &manifest.id,
         format!(
@@ -409,6 +465,12 @@ fn render(work: Work, outcome: &Transferred) -> String {
             "WARNING         the backup lacks {}",
             counted(format::count(manifest.unreadable), "unreadable object", "unreadable objects")
         );
+    }
+    if manifest.unavailable_buckets > 0 {
+        let count = counted(manifest.unavailable_buckets, "unavailable bucket", "unavailable buckets");
+        let separator = if unavailable_buckets.is_empty() { "" } else { ": " };
+        let names = unavailable_buckets.join(", ");
+        let _ = writeln!(text, "WARNING         the backup lacks objects of {count}{separator}{names}");
     }
     text
 }

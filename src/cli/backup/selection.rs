@@ -74,6 +74,7 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
         "differing": differing,
         "problems": outcome.problems,
         "unreadable": manifest.unreadable,
+        "unavailable_bucket_names": outcome.unavailable_buckets,
     });
     let (id, size) = (&manifest.id, print_size(totals.bytes));
     let mut text = format!(
@@ -117,5 +118,13 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
             counted(format::count(unreadable), "unreadable object", "unreadable objects")
         ),
     );
-    Report::new(text, document).with_problem(differing + problems + unreadable > 0)
+    let was_unavailable = !outcome.unavailable_buckets.is_empty();
+    add(
+        was_unavailable,
+        format!(
+            "WARNING         the backup lacks objects of bucket {}, which was unavailable",
+            selection.bucket
+        ),
+    );
+    Report::new(text, document).with_problem(differing + problems + unreadable > 0 || was_unavailable)
 }

@@ -91,7 +91,8 @@ fn evaluate(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target
         request.to.note(|subject| subject.requires_acl(bucket));
     }
     if request.as_of.is_some() && decision == Decision::Allowed {
-        let history = if target.key.is_some() { required_access::READ_HISTORY } else { required_access::LIST_HISTORY };
+        let history =
+            if target.key.is_some() { required_access::READ_HISTORY } else { required_access::LIST_HISTORY };
         return explained(request, bucket, history, target).decision;
     }
     decision
@@ -468,7 +469,10 @@ pub async fn look_up(
     let mut target = Target { key: std::str::from_utf8(&key).ok(), version, ..Target::BUCKET };
     let is_object_read = matches!(request.route.op(), Op::GetObject | Op::HeadObject);
     let mut local = None;
-    if is_object_read && consistency::read_level(request, bucket)? == ReadConsistency::One && request.as_of.is_none() {
+    if is_object_read
+        && consistency::read_level(request, bucket)? == ReadConsistency::One
+        && request.as_of.is_none()
+    {
         let _storage = state.env.stopwatch().during(Phase::Storage);
         local = Box::pin(stria_pg::Levels(&state.gateway).lookup_on_replica(&lookup)).await;
     }

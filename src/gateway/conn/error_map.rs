@@ -27,15 +27,18 @@ pub fn s3_error(error: EngineError) -> S3Error {
         ),
         EngineError::KeyFenced => slow_down("The encryption key has been rotated. Try again."),
         EngineError::KeyUnavailable => unavailable("The object's encryption key is unavailable."),
-        EngineError::NoSuchSnapshot => S3Error::new(ErrorCode::NoSuchBucket, "The snapshot has been deleted."),
+        EngineError::NoSuchSnapshot => {
+            S3Error::new(ErrorCode::NoSuchBucket, "The snapshot has been deleted.")
+        }
         EngineError::NoSpaceForHistory { snapshot: None } => S3Error::new(
             ErrorCode::InsufficientStorage,
             "The store is too full to keep the object for the bucket's undelete window.",
         ),
-        EngineError::NoSpaceForHistory { snapshot: Some(id) } => {
-            S3Error::new(ErrorCode::InsufficientStorage, "The store is too full to keep the object for a snapshot.")
-                .with(crate::handlers::snapshot::SNAPSHOT_ID, id.to_string().as_bytes())
-        }
+        EngineError::NoSpaceForHistory { snapshot: Some(id) } => S3Error::new(
+            ErrorCode::InsufficientStorage,
+            "The store is too full to keep the object for a snapshot.",
+        )
+        .with(crate::handlers::snapshot::SNAPSHOT_ID, id.to_string().as_bytes()),
         EngineError::HistoryCorrupt => S3Error::new(
             ErrorCode::InternalError,
             "The object's data was corrupt already when it was overwritten or deleted.",

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use stria_api::remotes::{OnFull, RemoteSettings};
 use stria_meta::{
     Command, MetaError,
-    services::{BucketGrant, Remote, ServiceChange, HistoryError, ServiceError, Tier},
+    services::{BucketGrant, HistoryError, Remote, ServiceChange, ServiceError, Tier},
 };
 use stria_remote::{Client, RemoteError, RemoteErrorKind, RemoteKind};
 use stria_s3::{ErrorCode, S3Error, config::acl::Directory};

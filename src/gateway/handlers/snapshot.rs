@@ -35,7 +35,8 @@ pub(super) fn check_operation(request: &Request<'_>) -> Result<(), S3Error> {
     use Op::*;
     match request.route.op() {
         CreateBucket if bucket_name::is_alias(request.route.bucket()) => {
-            Err(S3Error::from(ErrorCode::InvalidBucketName).with("BucketName", request.route.bucket().as_bytes()))
+            Err(S3Error::from(ErrorCode::InvalidBucketName)
+                .with("BucketName", request.route.bucket().as_bytes()))
         }
         _ if request.as_of.is_none() => Ok(()),
         GetObject | HeadObject | GetObjectAttributes | SelectObjectContent => Ok(()),
@@ -80,7 +81,11 @@ pub(super) async fn explain_lack_of_space(request: &Request<'_>, error: S3Error)
     };
     let mut note = match error.code {
         _ if is_covered => {
-            format!("{} `stria history purge {}` frees it.", describe_history(request, bucket).await, bucket.name)
+            format!(
+                "{} `stria history purge {}` frees it.",
+                describe_history(request, bucket).await,
+                bucket.name
+            )
         }
         ErrorCode::InsufficientStorage if is_used => {
             "Undelete windows and snapshots also hold space: see `stria history status`.".to_owned()

@@ -321,25 +321,4 @@ impl<E: Env> Store<E> {
         }
         Ok(())
     }
-
-    /// Like [`Store::scan_rows`], but also shows the tombstones of a paged PG, as `None`. The
-    /// caller thus sees every key at which the scan can pause while the PG changes.
-    ///
-    /// # Errors
-    /// As [`Store::scan_rows`].
-    pub async fn scan_rows_and_tombstones(
-        &self,
-        pg: PgId,
-        from: Bound<&[u8]>,
-        mut each: impl FnMut(&[u8], Option<RowView<'_>>) -> ControlFlow<()>,
-    ) -> Result<(), StoreError> {
-        if self.is_resident(pg) {
-            self.scan(pg, from, |key, row| each(key, Some(row)));
-            return Ok(());
-        }
-        let mut cursor = Cursor::new(self, pg, from, CursorMode::Newest(usize::MAX));
-        let mut show = |key: &[u8], found: RunRowView<'_>| each(key, found.row);
-        while cursor.next(SCAN_ROWS, &mut show).await? {}
-        Ok(())
-    }
 }

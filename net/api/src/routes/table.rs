@@ -302,6 +302,12 @@ routes! {
     DescribeStore: S3 GET "/-/v1/backup", Root, Always, () => StoreInfo, internal;
     /// Returns all buckets and accounts.
     ExportMetadata: S3 GET "/-/v1/backup/metadata", Root, Always, () => ExportedMetadata, internal;
+    /// Takes a snapshot of all buckets for a backup.
+    BeginBackup: S3 POST "/-/v1/backup/snapshots", Root, Always, () => BegunBackup, internal;
+    /// Keeps the snapshot of a backup from lapsing for another minute.
+    RenewBackup: S3 PUT "/-/v1/backup/snapshots/{id}", Root, Denials, () => BackupRenewal, internal;
+    /// Deletes the snapshot of a backup.
+    EndBackup: S3 DELETE "/-/v1/backup/snapshots/{id}", Root, Always, () => Done, internal;
     /// Returns a page of rows.
     ScanRows: S3 POST "/-/v1/backup/rows/{pg}", Root, Denials, Opaque => Opaque;
     /// Streams the stored bytes of objects.

@@ -2,7 +2,7 @@
 
 use crate::{
     Command, MetaError, Snapshot,
-    services::{RewrapChange, ServiceChange},
+    services::{HistoryChange, RewrapChange, ServiceChange},
 };
 
 /// Refuses `command` if it would make copies from before and after it inconsistent.
@@ -18,6 +18,13 @@ pub(crate) fn check_not_held(state: &Snapshot, command: &Command) -> Result<(), 
         // The rows in an earlier copy may need a key that a rewrap would retire.
         Command::Service(change) => match &**change {
             ServiceChange::Rewrap(step) => !matches!(step, RewrapChange::Lift(_)),
+            // A backup only reads.
+            ServiceChange::History(
+                HistoryChange::BeginBackup(_)
+                | HistoryChange::RenewBackup(_)
+                | HistoryChange::EndBackup(_)
+                | HistoryChange::AbandonBackup(_),
+            ) => false,
             _ => hold.pauses_writes,
         },
         _ => hold.pauses_writes,

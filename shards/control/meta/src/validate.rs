@@ -11,7 +11,9 @@ use stria_locks::LockKind;
 
 use crate::{
     Command, MetaError,
-    services::{KmsChange, LedgerChange, RestoreChange, ServiceChange, SiteChange, TierChange, history::ALIAS_SUFFIX},
+    services::{
+        KmsChange, LedgerChange, RestoreChange, ServiceChange, SiteChange, TierChange, history::ALIAS_SUFFIX,
+    },
 };
 
 /// Maximum size of an encoded command. It fits the largest allowed bucket configuration, fully

@@ -36,9 +36,9 @@ mod version;
 pub use backfill_stats::BackfillStats;
 pub use balance::{PgSizes, PlacementException, REPORTED_PG_BYTES_MIN, plan_exceptions};
 pub use copies::CopyRecovery;
-pub use erasure::{COMPACTION_SKEW_MS, 
-    BodyForm, BucketErasure, ErasureChange, ErasureCounters, ErasureState, ErasureStats, Evacuation, MARGINS,
-    may_pack, packing_profile,
+pub use erasure::{
+    BodyForm, BucketErasure, COMPACTION_SKEW_MS, ErasureChange, ErasureCounters, ErasureState, ErasureStats,
+    Evacuation, MARGINS, may_pack, packing_profile,
 };
 pub use exclusion::HostExclusion;
 pub use forecast::Forecast;

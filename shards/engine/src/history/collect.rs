@@ -85,7 +85,10 @@ impl<E: Env> History<'_, E> {
     pub fn buckets_in(self, pg: PgId) -> BTreeSet<BucketId> {
         let groups = self.engine.0.store.usage_in_pg(pg).into_iter();
         let kinds = groups.filter_map(|(group, _)| keys::bucket_and_kind(&group));
-        kinds.filter(|(_, kind)| kind.is_history() || *kind == RowKind::Cut).map(|(bucket, _)| bucket).collect()
+        kinds
+            .filter(|(_, kind)| kind.is_history() || *kind == RowKind::Cut)
+            .map(|(bucket, _)| bucket)
+            .collect()
     }
 
     #[expect(clippy::unused_async, reason = "calls are awaited, whichever they are")]

@@ -30,7 +30,7 @@ pub use self::{
 pub(crate) use self::{
     cut::{Freezes, decode_cut},
     keep::HistoryPlan,
-    view::Position,
+    view::{Position, VisibleRow},
 };
 use crate::error::EngineError;
 

@@ -9,6 +9,7 @@ use std::{
     ops::{Bound, ControlFlow},
 };
 
+use serde::{Deserialize, Serialize};
 use stria_base::{
     BucketId, Hlc, PgId,
     history::{AsOf, SnapshotId},
@@ -38,7 +39,7 @@ const ROUND_BYTES_MAX: usize = 128 << 10;
 const ROWS_PER_SEEK: usize = 4;
 
 /// A place in the order of listings: by key, and then by inverted version id.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub(crate) key: Box<[u8]>,
     pub(crate) rank: u128,

@@ -298,6 +298,16 @@ impl<E: Env> PgClient<E> {
         }
     }
 
+    /// Whether this host has the primary of `pg`, as far as its map knows.
+    #[must_use]
+    pub fn has_primary_of(&self, pg: PgId) -> bool {
+        let Route::Cluster(forwarder) = self.route() else { return true };
+        forwarder.locate(pg).is_some_and(|primary| match primary {
+            PrimaryLocation::Local(_) => true,
+            PrimaryLocation::Remote(peer) => forwarder.view.peers.is_on_this_host(&peer),
+        })
+    }
+
     /// Returns the shard that serves the reads of `pg`, if that is its primary on another host.
     fn primary_on_other_host(&self, pg: PgId) -> Option<PeerShard> {
         let Route::Cluster(forwarder) = self.route() else { return None };

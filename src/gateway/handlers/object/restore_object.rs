@@ -62,7 +62,8 @@ fn not_archived() -> S3Error {
 /// `InvalidObjectState`.
 pub fn check_readable(request: &Request<'_>, meta: &ObjectMeta) -> Result<(), S3Error> {
     // RestoreObject cannot reach a past state, which is therefore read straight from the tier.
-    let is_readable = request.as_of.is_some() || !meta.storage_class.is_archive()
+    let is_readable = request.as_of.is_some()
+        || !meta.storage_class.is_archive()
         || matches!(meta.active_restore(request.state.now_ms()), Some(Restore::Done { .. }));
     if is_readable {
         return Ok(());

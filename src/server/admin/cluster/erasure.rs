@@ -13,10 +13,11 @@ use stria_http::Query;
 use stria_meta::Snapshot;
 use stria_peer::clock;
 use stria_pg::{ErasureReport, UnreadableObject};
-use stria_placement::{COMPACTION_SKEW_MS, ClusterMap, Drive, ErasureChange, Fullness, MapChange, PolicyError, packing_profile};
+use stria_placement::{
+    COMPACTION_SKEW_MS, ClusterMap, Drive, ErasureChange, Fullness, MapChange, PolicyError, packing_profile,
+};
 
 use super::{AdminResponse, ClusterHandle, json_response, parameter, text_response};
-
 
 /// Collects the findings of all primaries, and counts the PGs that they do not cover.
 async fn report(cluster: &ClusterHandle) -> Result<(ErasureReport, usize), AdminResponse> {

@@ -1,18 +1,22 @@
 //! The routes below `backup`, through which the operator reads all rows and stored bodies.
 //!
-//! They keep no state between requests, so a backup survives restarts and failovers.
+//! Their only state is the backup's snapshot, which the metadata has. Any host can therefore serve
+//! any request, and a backup survives restarts and failovers.
 
 use stria_api::backup::{
     BucketInfo, EnvelopePair, ExportedMetadata, SEGMENT_PROBES_MAX, SealRequest, SegmentProbe, StoreInfo,
 };
 use stria_backup::protocol::{Frame, Message, append_data, open_reference, seal_reference};
-use stria_base::{BucketId, PgId};
+use stria_base::{
+    BucketId, BucketState, PgId,
+    history::{AsOf, SnapshotId},
+};
 use stria_engine::{
     EngineError,
-    backup::{ScanCursor, ScanRows, ScannedRow},
+    backup::{ScanRows, ScannedRow},
     calls::{FindPart, Found, FoundBody, Lookup, ObjectLocator, ReadRange},
     codec, keys,
-    object::{ObjectMeta, VersionId, VersionSelector},
+    object::{ObjectMeta, VersionSelector},
     tier::{FRAME_BYTES, SegmentId, SegmentKey, TierPointer},
 };
 use stria_env::sync::join_all;
@@ -88,11 +92,25 @@ pub(super) async fn scan_rows(
     body: &mut Body<'_>,
 ) -> Result<Reply, Failure> {
     let (pg, mut response) = (parse_pg(request.state, pg)?, Vec::new());
-    let Ok([Message::Scan(cursor)]) = <[_; 1]>::try_from(read_messages(request, body).await?) else {
+    let Ok([Message::Scan(snapshot, cursor)]) = <[_; 1]>::try_from(read_messages(request, body).await?)
+    else {
         return Err(malformed());
     };
-    Message::Page(request.state.gateway.call(pg, ScanRows { pg, cursor }).await?).append_to(&mut response);
+    let message = match request.state.gateway.call(pg, ScanRows { pg, snapshot, cursor }).await {
+        Ok(page) => Message::Page(page),
+        Err(error) => interruption(&error).ok_or(error)?,
+    };
+    message.append_to(&mut response);
     Ok(request.to.bytes(200, Some("application/octet-stream"), response.into(), |_| {}))
+}
+
+/// Returns the message for an error that would befall all further reads of the PG.
+fn interruption(error: &EngineError) -> Option<Message> {
+    match error {
+        EngineError::WrongShard | EngineError::Unreachable => Some(Message::PgUnavailable),
+        EngineError::NoSuchSnapshot => Some(Message::SnapshotLapsed),
+        _ => None,
+    }
 }
 
 /// Encrypts or decrypts the key of a backup. Returns `None` if the root key is missing or wrong.
@@ -154,7 +172,11 @@ fn store_info(request: &Request<'_>, snapshot: &Snapshot) -> StoreInfo {
         let is_elsewhere =
             !bucket.services.is_replicated_between_sites() && !snapshot.services.is_home_of(bucket);
         let only_at = bucket.services.placement.filter(|_| is_elsewhere).map(|it| it.home.to_string());
-        (bucket.id, BucketInfo { name: bucket.name.clone(), reshardings, is_resharding, only_at })
+        let name = bucket.name.clone();
+        (
+            bucket.id,
+            BucketInfo { name, reshardings, is_resharding, only_at, pgs: bucket.pgs, is_unavailable: false },
+        )
     });
     let unused_keys =
         snapshot.services.old_keys.versions.iter().filter(|(_, state)| **state != OldKeyState::Fenced);
@@ -194,61 +216,42 @@ pub(super) async fn read_messages(
 struct WantedObject {
     locator: ObjectLocator,
     version: VersionSelector,
-    /// Whether the row was one from before versioning.
-    is_plain: bool,
 }
 
 impl WantedObject {
     fn parse(pg: PgId, message: Message) -> Option<Self> {
         let Message::Row(row) = message else { return None };
         let bucket = keys::bucket_of(&row.key)?;
-        let (key, version, is_plain) = match keys::version_of(bucket, &row.key) {
-            None => (keys::object_key(bucket, &row.key)?.to_vec(), VersionSelector::Null, true),
-            // The null version may have been replaced by one that the scan has passed already.
-            Some((key, _)) if codec::decode_head(&row.meta)?.is_null => (key, VersionSelector::Null, false),
-            Some((key, id)) => (key, VersionSelector::Id(id), false),
+        let (key, version) = match keys::version_of(bucket, &row.key) {
+            // This also finds the object if it has become a version since the scan.
+            None => (keys::object_key(bucket, &row.key)?.to_vec(), VersionSelector::Null),
+            Some((key, _)) if codec::decode_head(&row.meta)?.is_null => (key, VersionSelector::Null),
+            Some((key, id)) => (key, VersionSelector::Id(id)),
         };
-        Some(Self { locator: ObjectLocator { pg, bucket, key: key.into() }, version, is_plain })
+        Some(Self { locator: ObjectLocator { pg, bucket, key: key.into() }, version })
     }
 
-    /// Returns the object as it is now, with its bodies pinned, or `None` if it is gone. A plain
-    /// object that has become a version counts as gone, because the scan has yet to reach that.
-    async fn look_up(&self, state: &CoreState) -> Result<Option<PinnedObject>, EngineError> {
-        let (pg, lookup) = (
-            self.locator.pg,
-            Lookup {
-                locator: self.locator.clone(),
-                version: self.version,
-                body: true,
-                range: ReadRange::All,
-            },
-        );
-        let object = match state.gateway.call(pg, lookup).await {
+    /// Returns the object with its bodies pinned, or `None` if its bucket has been deleted.
+    async fn look_up(
+        &self,
+        state: &CoreState,
+        snapshot: SnapshotId,
+    ) -> Result<Option<PinnedObject>, EngineError> {
+        let lookup = Lookup {
+            locator: self.locator.clone(),
+            version: self.version,
+            body: true,
+            range: ReadRange::All,
+        };
+        match state.gateway.look_up(lookup, Some(AsOf::Snapshot(snapshot))).await {
             Ok(found) => {
-                let _pin = PinGuard::for_lookup(&state.gateway, pg, &found);
+                let _pin = PinGuard::for_lookup(&state.gateway, self.locator.pg, &found);
                 let Found { meta, body, .. } = found;
-                PinnedObject { meta, body, _pin }
+                Ok(Some(PinnedObject { meta, body, _pin }))
             }
-            Err(EngineError::IsDeleteMarker { version, .. }) => {
-                let meta = self.read_marker(state, version.id).await?;
-                PinnedObject { meta, body: FoundBody::None, _pin: None }
-            }
-            Err(EngineError::NoSuchKey | EngineError::NoSuchVersion) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        Ok(Some(object).filter(|object| object.meta.version.is_none() == self.is_plain))
-    }
-
-    /// Reads the row of a delete marker, which a lookup does not return. Fails if it has just been
-    /// replaced, so that the backup asks again.
-    async fn read_marker(&self, state: &CoreState, id: VersionId) -> Result<ObjectMeta, EngineError> {
-        let ObjectLocator { pg, bucket, .. } = self.locator;
-        let cursor = ScanCursor::at_version(bucket, &self.locator.key, id);
-        let page = state.gateway.call(pg, ScanRows { pg, cursor }).await?;
-        let row_key = keys::version(bucket, &self.locator.key, id);
-        let first = page.groups.first().and_then(|group| group.rows.first());
-        let row = first.filter(|row| row.key == row_key).ok_or(EngineError::ConcurrentUpdate)?;
-        codec::decode(&row.meta).ok_or(EngineError::UnreadableRow)
+            Err(_) if state.snapshot.borrow().states.of(self.locator.bucket) == BucketState::Gone => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -265,9 +268,9 @@ pub(super) async fn send_objects(
     body: &mut Body<'_>,
 ) -> Result<Reply, Failure> {
     let pg = parse_pg(request.state, pg)?;
-    let (state, messages) = (request.state, read_messages(request, body).await?);
-    let wanted: Option<Vec<_>> =
-        messages.into_iter().map(|message| WantedObject::parse(pg, message)).collect();
+    let mut messages = read_messages(request, body).await?.into_iter();
+    let Some(Message::Read(snapshot)) = messages.next() else { return Err(malformed()) };
+    let wanted: Option<Vec<_>> = messages.map(|message| WantedObject::parse(pg, message)).collect();
     let wanted = wanted.ok_or_else(malformed)?;
     drop(body.take_held());
     let _memory = reserve_memory(request).await?;
@@ -275,21 +278,7 @@ pub(super) async fn send_objects(
         out.constant("Content-Type", "application/octet-stream");
     });
     let mut sender = ObjectSender { request, stream: stream.await?, frames: Vec::new() };
-    for batch in wanted.chunks(CONCURRENT_LOOKUPS) {
-        for (wanted, found) in batch.iter().zip(join_all(batch.iter().map(|it| it.look_up(state))).await) {
-            let sent = match found {
-                Ok(Some(object)) => sender.send_object(&wanted.locator, object).await,
-                Ok(None) => Ok(()),
-                Err(error) => Err(error.into()),
-            };
-            let end = match sent {
-                Ok(()) => Message::ObjectEnd,
-                Err(Failure::Error(error)) => Message::ObjectFailed(error.message().to_owned()),
-                Err(Failure::Gone) => return Err(Failure::Gone),
-            };
-            end.append_to(&mut sender.frames);
-        }
-    }
+    sender.send_all(&wanted, snapshot).await?;
     sender.flush(0).await?;
     sender.stream.finish().await
 }
@@ -310,17 +299,41 @@ impl ObjectSender<'_> {
         Ok(())
     }
 
+    async fn send_all(&mut self, wanted: &[WantedObject], snapshot: SnapshotId) -> Result<(), Failure> {
+        for batch in wanted.chunks(CONCURRENT_LOOKUPS) {
+            let lookups = join_all(batch.iter().map(|it| it.look_up(self.request.state, snapshot)));
+            for (wanted, found) in batch.iter().zip(lookups.await) {
+                if let Some(message) = found.as_ref().err().and_then(interruption) {
+                    message.append_to(&mut self.frames);
+                    return Ok(());
+                }
+                let sent = match found {
+                    Ok(Some(object)) => self.send_object(&wanted.locator, object).await,
+                    Ok(None) => Ok(()),
+                    Err(error) => Err(error.into()),
+                };
+                let end = match sent {
+                    Ok(()) => Message::ObjectEnd,
+                    Err(Failure::Error(error)) => Message::ObjectFailed(error.message().to_owned()),
+                    Err(Failure::Gone) => return Err(Failure::Gone),
+                };
+                end.append_to(&mut self.frames);
+            }
+        }
+        Ok(())
+    }
+
     async fn send_object(&mut self, locator: &ObjectLocator, object: PinnedObject) -> Result<(), Failure> {
-        let (ObjectLocator { pg, bucket, key }, version) =
-            (locator, object.meta.version.map(|version| version.id));
-        let row = version.map_or_else(|| keys::object(*bucket, key), |id| keys::version(*bucket, key, id));
+        let ObjectLocator { pg, bucket, key } = locator;
+        let row = ScannedRow::of_object(*bucket, key, &object.meta, 0);
         self.send_row(*pg, (row, &object.meta), object.body, locator.rows(&object.meta)).await?;
         let Some(parts) = &object.meta.parts else { return Ok(()) };
         for number in parts.numbers() {
             let find = FindPart { locator: locator.clone(), id: parts.id, number, range: ReadRange::All };
-            let (part, row) =
-                (self.request.state.gateway.call(*pg, find).await?, keys::part(*bucket, parts.id, number));
-            self.send_row(*pg, (row.clone(), &part.meta), part.body, vec![row]).await?;
+            let part = self.request.state.gateway.call(*pg, find).await?;
+            let key = keys::part(*bucket, parts.id, number);
+            let row = ScannedRow { key: key.clone(), meta: codec::encode(&part.meta), body_bytes: 0 };
+            self.send_row(*pg, (row, &part.meta), part.body, vec![key]).await?;
         }
         Ok(())
     }
@@ -329,12 +342,11 @@ impl ObjectSender<'_> {
     async fn send_row(
         &mut self,
         pg: PgId,
-        (key, meta): (Box<[u8]>, &ObjectMeta),
+        (row, meta): (ScannedRow, &ObjectMeta),
         body: FoundBody,
         rows: Vec<Box<[u8]>>,
     ) -> Result<(), Failure> {
-        let (gateway, row) =
-            (&self.request.state.gateway, ScannedRow { key, meta: codec::encode(meta), body_bytes: 0 });
+        let gateway = &self.request.state.gateway;
         let source = match body {
             FoundBody::Extents(body) => BodySource::new(gateway, body, pg, || rows),
             FoundBody::Coded(body, set) => BodySource::coded(gateway, body, pg, *set),

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use stria_api::{
     routes::Done,
     snapshots::{
-        DefaultWindow, HistoryList, HistoryStatus, HistoryUsage, PurgePage, RemainingCopies, ScheduleSettings,
-        SnapshotStatus, WindowSettings,
+        DefaultWindow, HistoryList, HistoryStatus, HistoryUsage, PurgePage, RemainingCopies,
+        ScheduleSettings, SnapshotStatus, WindowSettings,
     },
 };
 use stria_base::{Amount, PgId};
@@ -75,12 +75,19 @@ pub(super) async fn list(request: &Request<'_>) -> Result<HistoryList, Failure> 
     let (metadata, now_ms) = (state.snapshot.borrow().clone(), state.now_ms());
     let has_any = |bucket: &&std::sync::Arc<Bucket>| {
         let history = bucket.history();
-        history.window.is_some() || history.has_snapshots() || sums.as_ref().is_some_and(|it| it.contains_key(&bucket.id))
+        history.window.is_some()
+            || history.has_snapshots()
+            || sums.as_ref().is_some_and(|it| it.contains_key(&bucket.id))
     };
     Ok(HistoryList {
         default_window_s: metadata.history.default_window_ms / 1000,
         running_backups: metadata.history.backups.len(),
-        buckets: metadata.buckets.values().filter(has_any).map(|it| status_of(it, sums.as_ref(), now_ms)).collect(),
+        buckets: metadata
+            .buckets
+            .values()
+            .filter(has_any)
+            .map(|it| status_of(it, sums.as_ref(), now_ms))
+            .collect(),
     })
 }
 
@@ -109,7 +116,10 @@ pub(super) async fn set_default_window(
     Ok(window)
 }
 
-pub(super) async fn set_window(request: &Request<'_>, window: WindowSettings) -> Result<WindowSettings, Failure> {
+pub(super) async fn set_window(
+    request: &Request<'_>,
+    window: WindowSettings,
+) -> Result<WindowSettings, Failure> {
     let bucket = request.bucket()?;
     let evicts_when_full = window.evicts_when_full && window.seconds > 0;
     if evicts_when_full && !bucket.history().window.is_some_and(|it| it.evicts_when_full) {
@@ -131,7 +141,8 @@ pub(super) async fn set_schedule(
         check_stored_here(request.state, request.bucket()?)?;
     }
     let ScheduleSettings { hourly, daily, weekly } = settings;
-    change_bucket(request, BucketHistoryChange::SetSchedule(SnapshotSchedule { hourly, daily, weekly })).await?;
+    change_bucket(request, BucketHistoryChange::SetSchedule(SnapshotSchedule { hourly, daily, weekly }))
+        .await?;
     Ok(settings)
 }
 
@@ -186,7 +197,8 @@ pub(super) async fn purge(request: &Request<'_>) -> Result<PurgePage, Failure> {
         if cursor.is_none() {
             release(request, age_s, has_snapshots).await?;
         }
-        let expired_ms = state.snapshot.borrow().states.history.expired_ms(bucket.bucket_id(), state.now_ms());
+        let expired_ms =
+            state.snapshot.borrow().states.history.expired_ms(bucket.bucket_id(), state.now_ms());
         let (pgs, scope) = (Vec::from_iter(state.pgs_of(bucket)), CollectionScope::ExpiredBy(expired_ms));
         return collect_step(request, &pgs, scope, cursor.unwrap_or_default()).await;
     };
@@ -206,7 +218,8 @@ pub(super) async fn purge(request: &Request<'_>) -> Result<PurgePage, Failure> {
 async fn release(request: &Request<'_>, age_s: Option<u64>, has_snapshots: bool) -> Result<(), Failure> {
     let history = request.bucket()?.history();
     let until_ms = request.state.now_ms().saturating_sub(age_s.unwrap_or(0).saturating_mul(1000));
-    let old = history.snapshots().filter(|it| has_snapshots && (age_s.is_none() || it.created_ms <= until_ms));
+    let old =
+        history.snapshots().filter(|it| has_snapshots && (age_s.is_none() || it.created_ms <= until_ms));
     let ids = Vec::from_iter(old.map(|snapshot| snapshot.id));
     if !ids.is_empty() {
         change_bucket(request, BucketHistoryChange::Delete(ids)).await?;
@@ -232,7 +245,8 @@ async fn collect_step(
             let message = "Nothing is deleted during a hold, or until a disaster recovery has been resumed.";
             return Err(S3Error::new(ErrorCode::ServiceUnavailable, message).into());
         }
-        let call = CollectHistory { pg, bucket: bucket.bucket_id(), scope: scope.clone(), cursor: cursor.row };
+        let call =
+            CollectHistory { pg, bucket: bucket.bucket_id(), scope: scope.clone(), cursor: cursor.row };
         let page = state.call(pg, call).await?;
         (removed, kept) = (removed.plus(page.removed), kept.plus(page.kept));
         let pg_index = cursor.pg_index + usize::from(page.cursor.is_none());
@@ -264,6 +278,7 @@ async fn finish_erasure(request: &Request<'_>, pg: PgId, key: &str) -> Result<Re
         is_live: first.entries().any(|entry| entry.key == key.as_bytes()),
         is_compacting,
         has_tiers: !metadata.services.tiers.is_empty(),
-        is_replicated: bucket.services.is_replicated_between_sites() || !bucket.settings.replication.is_empty(),
+        is_replicated: bucket.services.is_replicated_between_sites()
+            || !bucket.settings.replication.is_empty(),
     })
 }

@@ -4,6 +4,7 @@
 //! only what depends on the stored state or on the body. Bodies and errors are JSON.
 
 mod backup;
+mod backup_snapshot;
 mod bucket_replication;
 mod diff;
 mod history;
@@ -215,6 +216,9 @@ async fn run(
             JoinMesh(invitation, MESSAGE_BYTES_MAX) => sites::join(request, invitation),
             Hello => async { Ok(hello(request)) },
             DescribeStore => backup::describe(request),
+            BeginBackup => backup_snapshot::begin(request),
+            RenewBackup => backup_snapshot::renew(request, path.get("id")),
+            EndBackup => backup_snapshot::end(request, path.get("id")),
             SealForBackup(asked) => backup::seal(request, true, asked),
             OpenForBackup(asked) => backup::seal(request, false, asked),
             CompareKeys(pairs, backup::REQUEST_BYTES_MAX) => backup::compare_keys(request, pairs),
@@ -264,12 +268,16 @@ async fn read_json<T: DeserializeOwned>(
 /// Returns a query parameter, if the request has it.
 fn parameter(request: &Request<'_>, name: &str) -> Result<Option<String>, S3Error> {
     let value = request.route.query.get(name).map_err(|_| ErrorCode::InvalidURI)?;
-    Ok(value.map(|value| String::from_utf8(value.into_owned())).transpose().map_err(|_| ErrorCode::InvalidURI)?)
+    Ok(value
+        .map(|value| String::from_utf8(value.into_owned()))
+        .transpose()
+        .map_err(|_| ErrorCode::InvalidURI)?)
 }
 
 /// Returns a query parameter that is a number of seconds, if the request has it.
 fn seconds_parameter(request: &Request<'_>, name: &'static str) -> Result<Option<u64>, S3Error> {
-    let invalid = |text: &str| S3Error::argument("The time must be a number of seconds.", name, text.as_bytes());
+    let invalid =
+        |text: &str| S3Error::argument("The time must be a number of seconds.", name, text.as_bytes());
     parameter(request, name)?.map(|text| text.parse().map_err(|_| invalid(&text))).transpose()
 }
 

@@ -46,7 +46,8 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
     let target = Target { key: Some(key), version, ..Target::BUCKET };
     auth::check(past, source, READ, &target)?;
     let _memory = reserve_memory(request).await?;
-    let old = OpenVersion::find_as_of(state, &request.locator_of(source, key), version, rollback.as_of).await?;
+    let old =
+        OpenVersion::find_as_of(state, &request.locator_of(source, key), version, rollback.as_of).await?;
     auth::check(past, source, READ, &Target { object: Some(&old.meta), ..target })?;
     let current = current_object(request, &locator).await?;
 
@@ -57,7 +58,8 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
     if meta.storage_class.is_archive() || old.bodies().iter().any(|body| body.tier.is_some()) {
         meta.storage_class = StorageClass::default();
     }
-    let keeps_acl = !rollback.guards_access || current.as_ref().is_some_and(|current| current.acl == meta.acl);
+    let keeps_acl =
+        !rollback.guards_access || current.as_ref().is_some_and(|current| current.acl == meta.acl);
     let has_withheld_grants = !keeps_acl && withhold_grants(&mut meta, bucket, rollback.is_in_place);
     let default = Kms(state).default_of(bucket).filter(|_| meta.seal.is_empty());
     let mode = CommitMode::NewObject(WriteCondition::Always);
@@ -88,7 +90,10 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
     Ok(Reversion { is_changed, has_withheld_grants })
 }
 
-async fn current_object(request: &Request<'_>, locator: &ObjectLocator) -> Result<Option<ObjectMeta>, EngineError> {
+async fn current_object(
+    request: &Request<'_>,
+    locator: &ObjectLocator,
+) -> Result<Option<ObjectMeta>, EngineError> {
     let lookup = Lookup {
         locator: locator.clone(),
         version: VersionSelector::Current,
@@ -108,13 +113,12 @@ async fn current_object(request: &Request<'_>, locator: &ObjectLocator) -> Resul
 fn withhold_grants(meta: &mut ObjectMeta, bucket: &Bucket, is_in_place: bool) -> bool {
     let Some(old) = auth::object_acl(meta) else { return false };
     let mut acl = if is_in_place { old.clone() } else { Acl::private(&bucket.owner) };
-    let is_owner = |grant: &Grant, owner: &str| {
-        matches!(&grant.grantee, Grantee::Id(id) if **id == *owner || **id == *bucket.owner)
-    };
+    let is_owner = |grant: &Grant, owner: &str| matches!(&grant.grantee, Grantee::Id(id) if **id == *owner || **id == *bucket.owner);
     let owner = acl.owner.clone();
     acl.grants.retain(|grant| is_owner(grant, &owner));
     if acl != old {
-        meta.acl = if acl.is_private_of(&bucket.owner) { Box::default() } else { acl.encode().into_bytes().into() };
+        meta.acl =
+            if acl.is_private_of(&bucket.owner) { Box::default() } else { acl.encode().into_bytes().into() };
     }
     old.owner != owner || !old.grants.iter().all(|grant| is_owner(grant, &owner))
 }

@@ -68,8 +68,10 @@ impl Rollback {
         check_is_writable_here(request, &destination)?;
         let uses_history = matches!(as_of, Some(AsOf::Snapshot(_))) || bucket.history().window.is_some();
         let guards_access = (uses_history || into.is_some()) && !has_flag(request, "allow-wider-access");
-        let rollback = Self { as_of, coverage, destination, is_in_place: into.is_none(), uses_history, guards_access };
-        let may_be_shared = rollback.destination.settings.policy.is_some() || rollback.destination.owner != bucket.owner;
+        let rollback =
+            Self { as_of, coverage, destination, is_in_place: into.is_none(), uses_history, guards_access };
+        let may_be_shared =
+            rollback.destination.settings.policy.is_some() || rollback.destination.owner != bucket.owner;
         if guards_access && !rollback.is_in_place && may_be_shared {
             return Err(wider_access("The destination has a bucket policy or another owner"));
         }
@@ -94,7 +96,8 @@ impl Rollback {
         let late = then.newest.filter(|then| then.stored_ms > to_ms).map(|late| {
             format!("version {} is dated before that time, but arrived later", print_version(late.version()))
         });
-        let restored = then.object().filter(|then| !self.is_in_place || now.newest.is_none_or(|now| !now.is_same(then)));
+        let restored =
+            then.object().filter(|then| !self.is_in_place || now.newest.is_none_or(|now| !now.is_same(then)));
         let (deletes, doubt) = (is_new && gap.is_none(), gap.map(str::to_owned).or(late));
         (restored.is_some() || deletes || doubt.is_some()).then(|| UndoStep {
             key,
@@ -114,7 +117,8 @@ fn past_state(request: &Request<'_>, bucket: &Bucket) -> Result<(Option<AsOf>, C
             return Err(S3Error::new(ErrorCode::InvalidArgument, "Give either a time or a snapshot."));
         }
         let snapshot = find_snapshot(bucket, &name)?;
-        let coverage = if snapshot.state == SnapshotState::Damaged { Coverage::Damaged } else { Coverage::Complete };
+        let coverage =
+            if snapshot.state == SnapshotState::Damaged { Coverage::Damaged } else { Coverage::Complete };
         return Ok((Some(AsOf::Snapshot(snapshot.id)), coverage));
     }
     // The state is that at the end of the second. A timestamp has 48 bits for milliseconds.
@@ -178,14 +182,16 @@ pub(super) async fn plan(request: &Request<'_>) -> Result<UndoPlan, Failure> {
     // The window may have moved on or been purged meanwhile. A missing object would then be deleted.
     let current = request.bucket_named(&bucket.name)?;
     let rollback = Rollback { coverage: past_state(request, &current)?.1, ..rollback };
-    let key_count = page.keys.values().filter(|[then, _]| rollback.is_in_place || then.object().is_some()).count();
+    let key_count =
+        page.keys.values().filter(|[then, _]| rollback.is_in_place || then.object().is_some()).count();
     let steps = page.keys.into_iter().filter_map(|(key, [then, now])| rollback.step(key, then, now));
     let (steps, destination) = (Vec::from_iter(steps), &rollback.destination);
     Ok(UndoPlan {
         unchanged: key_count.saturating_sub(steps.len()) as u64,
         steps,
         next: page.next,
-        is_reversible: destination.settings.versioning == Versioning::Enabled || destination.history().window.is_some(),
+        is_reversible: destination.settings.versioning == Versioning::Enabled
+            || destination.history().window.is_some(),
     })
 }
 
@@ -203,7 +209,11 @@ mod tests {
 
     fn object(modified_ms: u64) -> ListedVersion {
         let id = VersionId(modified_ms.into());
-        let meta = ObjectMeta { modified_ms, version: Some(Version { id, is_null: false }), ..ObjectMeta::new(1, [0; 16]) };
+        let meta = ObjectMeta {
+            modified_ms,
+            version: Some(Version { id, is_null: false }),
+            ..ObjectMeta::new(1, [0; 16])
+        };
         let head = decode_head(&encode(&meta)).expect("it has just been encoded");
         ListedVersion { id, head, stored_ms: modified_ms, is_removed: false }
     }
@@ -234,7 +244,14 @@ mod tests {
         let create = Command::CreateBucket { name, owner, region, pgs: 1, configs, creator: None, now_ms: 0 };
         let destination = Snapshot::default().apply(&create, |_, _, _, _| {}).unwrap().buckets["b"].clone();
         let as_of = Some(AsOf::Time(TO_MS));
-        let rollback = Rollback { as_of, coverage, destination, is_in_place: true, uses_history: true, guards_access: false };
+        let rollback = Rollback {
+            as_of,
+            coverage,
+            destination,
+            is_in_place: true,
+            uses_history: true,
+            guards_access: false,
+        };
         let (mut then, mut now) = (KeyState::default(), KeyState::default());
         versions.iter().filter(|it| it.head.modified_ms <= TO_MS).for_each(|it| then.add(*it));
         versions.iter().filter(|it| !it.is_removed).for_each(|it| now.add(*it));

@@ -55,18 +55,23 @@ impl CollectionJob {
 
     fn may_visit(&self, pg: PgId) -> bool {
         let is_held = self.state.snapshot.borrow().cluster.hold.is_some();
-        may_expire(&self.state) && self.state.router.is_serving(pg) && !is_held && !is_deletion_paused(&self.state, pg)
+        may_expire(&self.state)
+            && self.state.router.is_serving(pg)
+            && !is_held
+            && !is_deletion_paused(&self.state, pg)
     }
 
     /// Collects in one bucket and PG, and returns the time of the next collection.
     async fn visit(&self, metadata: &Snapshot, pg: PgId, bucket: BucketId) -> Result<u64, EngineError> {
         let (state, rules) = (&self.state, &metadata.states.history);
         let guard = || self.may_visit(pg).then_some(()).ok_or(EngineError::WrongShard);
-        let (scan, now_ms) = (BucketScan::new(&state.gateway, (pg, bucket), self.throttle, &guard), state.now_ms());
+        let (scan, now_ms) =
+            (BucketScan::new(&state.gateway, (pg, bucket), self.throttle, &guard), state.now_ms());
         let collection = collect(&scan, rules.expired_ms(bucket, now_ms)).await?;
         let Some(window) = rules.window(bucket) else { return Ok(now_ms + state.shared.services.day_ms) };
         let pause_ms = (window.keep_ms / SCANS_PER_WINDOW).min(60 * minute_ms(state));
-        let expiry_ms = collection.oldest_in_window_ms.unwrap_or(now_ms).min(now_ms).saturating_add(window.keep_ms);
+        let expiry_ms =
+            collection.oldest_in_window_ms.unwrap_or(now_ms).min(now_ms).saturating_add(window.keep_ms);
         Ok(expiry_ms.max(now_ms + pause_ms))
     }
 }
@@ -104,21 +109,26 @@ impl Job for CollectionJob {
             for bucket in engine.history().buckets_in(pg) {
                 let Some(release_generation) = release_generation(&metadata, bucket) else { continue };
                 let last = self.last_passes.remove(&(pg, bucket));
-                let due_ms = match last.filter(|it| it.release_generation == release_generation && now_ms < it.due_ms) {
+                let due_ms = match last
+                    .filter(|it| it.release_generation == release_generation && now_ms < it.due_ms)
+                {
                     Some(last) => Ok(last.due_ms),
                     None => self.visit(&metadata, pg, bucket).await,
                 };
                 match due_ms {
                     Ok(due_ms) => drop(passes.insert((pg, bucket), LastPass { release_generation, due_ms })),
                     // The bucket is busy, or the PG has moved.
-                    Err(EngineError::Resharding | EngineError::BucketBeingDeleted | EngineError::NoSuchBucket) => {}
+                    Err(
+                        EngineError::Resharding | EngineError::BucketBeingDeleted | EngineError::NoSuchBucket,
+                    ) => {}
                     Err(_) if !self.may_visit(pg) => {}
                     Err(error) => drop(failure.get_or_insert(format!("PG {}: {error}", pg.0))),
                 }
             }
         }
         let due_ms = passes.values().map(|it| it.due_ms).fold(now_ms + minute_ms(&self.state), u64::min);
-        (self.last_passes, self.generation, self.idle_ms) = (passes, metadata.history.generation, now_ms..due_ms);
+        (self.last_passes, self.generation, self.idle_ms) =
+            (passes, metadata.history.generation, now_ms..due_ms);
         failure.map_or(Ok(()), |failure| Err(failure.into()))
     }
 }

@@ -13,7 +13,9 @@ use stria_env::Env;
 use stria_gateway::{context::CoreState, handlers::remotes::refusal};
 use stria_meta::{
     Bucket, ControlError, MetaError, Snapshot,
-    services::{BucketHistoryChange, BucketSnapshot, HistoryChange, HistoryError, PENDING_MS_MAX, SnapshotPeriod},
+    services::{
+        BucketHistoryChange, BucketSnapshot, HistoryChange, HistoryError, PENDING_MS_MAX, SnapshotPeriod,
+    },
 };
 use stria_s3::{ErrorCode, S3Error};
 use stria_services::history::take_cuts;
@@ -84,7 +86,8 @@ pub(super) async fn create_snapshot(
         let Some(current) = begun.buckets.get(&bucket.name).filter(|it| it.id == bucket.id) else { continue };
         let pending = current.history().pending().filter(|it| (&*it.name, it.created_ms) == (name, now_ms));
         let Some(id) = pending.map(|it| it.id) else { continue };
-        let cut = take_cuts(&state.gateway, bucket.bucket_id(), &Vec::from_iter(state.pgs_of(current)), id).await;
+        let cut =
+            take_cuts(&state.gateway, bucket.bucket_id(), &Vec::from_iter(state.pgs_of(current)), id).await;
         if cut.is_ok()
             && let Some(snapshot) = finish_snapshot(state, bucket, id).await?
         {

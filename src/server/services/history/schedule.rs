@@ -60,7 +60,14 @@ fn scheduled_name(period: SnapshotPeriod, start_ms: u64) -> String {
 impl ScheduleJob {
     /// Creates the job for the shard that `state` belongs to.
     pub(in crate::services) fn new(state: Rc<ShardState>) -> Self {
-        Self { state, generation: 0, idle_ms: 0..0, backoff_ms: 0..0, evicted_ms: 0..0, last_pressure: Pressure::None }
+        Self {
+            state,
+            generation: 0,
+            idle_ms: 0..0,
+            backoff_ms: 0..0,
+            evicted_ms: 0..0,
+            last_pressure: Pressure::None,
+        }
     }
 
     fn own_buckets<'a>(&self, metadata: &'a Snapshot, property: BucketProperty) -> Vec<&'a Arc<Bucket>> {
@@ -86,7 +93,10 @@ impl ScheduleJob {
         let (engine, fullness) = (self.state.router.engine(), highest_fullness(&metadata.cluster));
         if fullness == Fullness::Full || engine.store().space_level() < SpaceLevel::All {
             Pressure::Full
-        } else if fullness == Fullness::BackfillFull || engine.store().check_backfill_space(0).is_err() || engine.is_index_full() {
+        } else if fullness == Fullness::BackfillFull
+            || engine.store().check_backfill_space(0).is_err()
+            || engine.is_index_full()
+        {
             Pressure::NearFull
         } else {
             Pressure::None
@@ -101,7 +111,8 @@ impl ScheduleJob {
             return Ok(());
         }
         for period in SnapshotPeriod::ALL.into_iter().filter(|period| history.schedule.count(*period) > 0) {
-            let name = scheduled_name(period, period.around(state.now_ms(), state.shared.services.day_ms).start);
+            let name =
+                scheduled_name(period, period.around(state.now_ms(), state.shared.services.day_ms).start);
             if history.snapshot(&name).is_none()
                 && let Err(error) = create_snapshot(state, bucket, &name, Some(period)).await
                 && error.code != ErrorCode::SnapshotExists
@@ -115,7 +126,8 @@ impl ScheduleJob {
     async fn take_snapshots(&mut self, metadata: &Snapshot, now_ms: u64) -> Result<(), JobError> {
         let (mut failure, minute_ms) = (None, minute_ms(&self.state));
         for buckets in self.own_buckets(metadata, BucketProperty::Snapshots).chunks(CONCURRENT_BUCKETS) {
-            let outcomes = join_all(buckets.iter().map(|bucket| self.follow_schedule(metadata, bucket))).await;
+            let outcomes =
+                join_all(buckets.iter().map(|bucket| self.follow_schedule(metadata, bucket))).await;
             for (bucket, outcome) in buckets.iter().zip(outcomes) {
                 if let Err(error) = outcome {
                     failure.get_or_insert(format!("bucket {}: {}", bucket.name, error.message()));
@@ -123,7 +135,8 @@ impl ScheduleJob {
             }
         }
         let hour_ms = SnapshotPeriod::Hourly.around(now_ms, self.state.shared.services.day_ms);
-        (self.generation, self.idle_ms) = (metadata.history.generation, now_ms..hour_ms.end.min(now_ms + minute_ms));
+        (self.generation, self.idle_ms) =
+            (metadata.history.generation, now_ms..hour_ms.end.min(now_ms + minute_ms));
         let Some(failure) = failure else { return Ok(()) };
         self.backoff_ms = now_ms..self.state.now_ms() + minute_ms;
         Err(failure.into())
@@ -134,13 +147,19 @@ impl ScheduleJob {
         let was_full = pressure.max(self.last_pressure) == Pressure::Full;
         self.evicted_ms = now_ms..now_ms + EVICTION_INTERVAL_MS;
         for bucket in self.own_buckets(metadata, BucketProperty::EvictableHistory) {
-            let Some(start_ms) = bucket.history().window.map(|window| window.start_ms(now_ms)) else { continue };
+            let Some(start_ms) = bucket.history().window.map(|window| window.start_ms(now_ms)) else {
+                continue;
+            };
             let until_ms = if was_full { now_ms } else { start_ms.midpoint(now_ms) };
             let purge = HistoryChange::of_bucket(bucket, BucketHistoryChange::Purge(until_ms));
             // A refusal means that the bucket is gone.
             let _ = propose(&self.state, purge).await.map_err(|error| error.message().to_owned())?;
             let kept_s = now_ms.saturating_sub(until_ms) / 1000;
-            tracing::warn!(bucket = bucket.name, kept_s, "the store is nearly full; evicting the oldest history");
+            tracing::warn!(
+                bucket = bucket.name,
+                kept_s,
+                "the store is nearly full; evicting the oldest history"
+            );
         }
         self.last_pressure = pressure;
         Ok(())
@@ -166,7 +185,8 @@ impl Job for ScheduleJob {
 
     fn is_due(&self) -> bool {
         let metadata = self.state.snapshot.borrow();
-        let has_work = |now_ms| self.are_snapshots_due(&metadata, now_ms) || self.is_eviction_due(&metadata, now_ms);
+        let has_work =
+            |now_ms| self.are_snapshots_due(&metadata, now_ms) || self.is_eviction_due(&metadata, now_ms);
         metadata.history.generation > 0
             && metadata.cluster.hold.is_none_or(|hold| !hold.pauses_writes)
             && has_work(self.state.now_ms())

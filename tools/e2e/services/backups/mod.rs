@@ -1,9 +1,9 @@
 //! Backups into a repository and their restore: under load, incrementally, and after damage.
 
-mod markers;
 mod objects;
 mod packs;
 mod protection;
+mod snapshot;
 mod tiers;
 
 use std::{
@@ -413,10 +413,11 @@ fn objects_that_become_versions_during_a_backup_are_kept() {
     wait_for("first pack", || repository.join("packs").exists().then_some(()));
     store.ok(enable_versioning("docs"));
     keys.iter().rev().for_each(|key| drop(store.ok(put(key, "newer"))));
-    ended(backup.unwrap().wait_with_output(), 0);
+    assert_eq!(ended(backup.unwrap().wait_with_output(), 0).0["objects"], keys.len());
 
     let restored = start_with_keys_of(&store);
     run(restored.ports.s3, &format!("restore {}", repository.display()));
+    assert_eq!(restored.versions("docs").len(), keys.len());
     for key in &keys {
         restored.ok(get(&format!("{key}?versionId=null"))).expect_body(&value(key));
     }
@@ -468,10 +469,11 @@ fn only_the_operator_may_call_the_routes_and_bad_frames_are_refused() {
     let tenant = store.new_key("account add tenant");
     let reads = [get("/-/v1/backup"), get("/-/v1/backup/metadata"), post("/-/v1/backup/rows/0", "")];
     let others = [post("/-/v1/backup/objects/0", ""), put("/-/v1/restore/b", begin), rows(b"")];
-    let routes =
-        ["seal", "open", "compare-keys", "segments"].map(|it| post(&format!("/-/v1/backup/{it}"), ""));
+    let routes = ["seal", "open", "compare-keys", "segments", "snapshots"]
+        .map(|it| post(&format!("/-/v1/backup/{it}"), ""));
     let into = ["", "/1/plan", "/1/object"].map(|it| post(&format!("/-/v1/restore-into/docs{it}"), ""));
-    for request in reads.into_iter().chain(others).chain(routes).chain(into) {
+    let snapshot = [put("/-/v1/backup/snapshots/1", ""), delete("/-/v1/backup/snapshots/1")];
+    for request in reads.into_iter().chain(snapshot).chain(others).chain(routes).chain(into) {
         store.send(request.by(tenant.0, tenant.1)).expect(403);
     }
 }

@@ -3,14 +3,15 @@
 use std::pin::pin;
 
 use bytes::Bytes;
-use stria_base::{BucketId, PgId};
+use stria_base::{BucketId, PgId, history::SnapshotId};
 use stria_engine::{
     Engine, EngineConfig, ObjectMeta,
-    backup::{RowsPage, ScanCursor, ScanRows},
+    backup::{ScanCursor, ScanRows},
     calls::{Lookup, ObjectLocator, Operation, PutVersion, ReadRange},
     codec,
     events::CollectingSink,
-    keys,
+    history::{CutStep, TakeCut},
+    keys::{self, RESERVED_BUCKET},
     object::{VersionSelector, Versioning},
     precondition::WriteCondition,
 };
@@ -70,45 +71,36 @@ fn page_out(machine: &Machine, drive: &Drive) {
     assert!(!drive.stores[0].is_resident(PG));
 }
 
-fn null_versions(page: &RowsPage) -> usize {
-    let heads = page.groups.iter().filter_map(|group| codec::decode_head(&group.rows[0].meta));
-    heads.filter(|head| head.is_null).count()
-}
-
-/// Scans one page, replaces the `null` version, and finishes the scan.
-async fn scan_across_overwrite(engine: Engine<SimEnv>) {
-    let first = ScanRows { pg: PG, cursor: ScanCursor::default() }.run(&engine).await.expect("no faults");
-    assert_eq!(null_versions(&first), 0, "the page ends above the old version");
-    put(&engine, Versioning::Suspended).await;
-    let mut next = first.next;
-    let mut found = 0;
-    while let Some(cursor) = next {
-        let page = ScanRows { pg: PG, cursor }.run(&engine).await.expect("no faults");
-        found += null_versions(&page);
-        next = page.next;
-    }
-    assert_eq!(found, 1);
+async fn take_cut(engine: &Engine<SimEnv>, id: SnapshotId) {
+    let call = |step| TakeCut { bucket: RESERVED_BUCKET, pgs: vec![PG], step };
+    let tokens = call(CutStep::Freeze).run(engine).await.expect("no faults");
+    call(CutStep::Commit(id, tokens)).run(engine).await.expect("no faults");
 }
 
 #[test]
 fn a_backup_has_a_null_version_that_is_replaced_between_two_pages() {
-    let machine = machine(100);
-    let (_drive, engine, _) = with_versions(&machine, VERSIONS);
-    run(&machine, scan_across_overwrite(engine));
-}
-
-#[test]
-fn a_backup_has_a_null_version_that_is_replaced_while_it_passes_tombstones() {
-    let machine = machine(100);
-    let (drive, engine, rows) = with_versions(&machine, VERSIONS);
-    page_out(&machine, &drive);
-    run(&machine, async move {
-        let held = engine.store().resolve(PG, &rows).await.expect("no faults");
-        let deletions = rows.into_iter().map(|key| Change::Delete { key }).collect();
-        engine.store().commit(PG, deletions).expect("no faults").wait().await.expect("no faults");
-        drop(held);
-        scan_across_overwrite(engine).await;
-    });
+    for is_paged in [false, true] {
+        let machine = machine(100);
+        let (drive, engine, rows) = with_versions(&machine, VERSIONS);
+        if is_paged {
+            page_out(&machine, &drive);
+        }
+        run(&machine, async move {
+            let snapshot = SnapshotId(1);
+            take_cut(&engine, snapshot).await;
+            let (mut next, mut found) = (Some(ScanCursor::default()), Vec::new());
+            while let Some(cursor) = next {
+                let page = ScanRows { pg: PG, snapshot, cursor }.run(&engine).await.expect("no faults");
+                assert!(page.groups.len() < VERSIONS);
+                found.extend(page.groups.into_iter().flat_map(|group| group.rows));
+                next = page.next;
+                put(&engine, Versioning::Suspended).await;
+            }
+            let oldest = codec::decode(&found.pop().expect("a row").meta).expect("metadata");
+            assert!(oldest.version.is_some_and(|version| version.is_null) && oldest.lifetime.is_none());
+            assert!(found.iter().map(|row| &row.key).eq(rows.iter().rev()));
+        });
+    }
 }
 
 #[test]

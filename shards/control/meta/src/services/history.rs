@@ -524,7 +524,9 @@ fn change_bucket(
         BucketHistoryChange::Delete(ids) => history.snapshots.retain(|it| !ids.contains(&it.id)),
     }
     let old = bucket.history();
-    if old.window != history.window || old.snapshots.iter().any(|old| history.snapshots.iter().all(|it| it.id != old.id)) {
+    if old.window != history.window
+        || old.snapshots.iter().any(|old| history.snapshots.iter().all(|it| it.id != old.id))
+    {
         history.release_generation = store.generation;
     }
     Ok(history)
@@ -570,7 +572,11 @@ pub(crate) fn mark_snapshots_damaged(state: &mut Snapshot) {
         state.put_bucket(bucket.with_history(history));
     }
     let generation = state.history.generation + 1;
-    state.put_store_history(StoreHistory { backups: Vec::new(), generation, release_generation: generation, ..StoreHistory::clone(&state.history)
+    state.put_store_history(StoreHistory {
+        backups: Vec::new(),
+        generation,
+        release_generation: generation,
+        ..StoreHistory::clone(&state.history)
     });
 }
 

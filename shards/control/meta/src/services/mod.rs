@@ -23,7 +23,7 @@ use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
 
 pub use self::history::{
     BackupSnapshot, BucketHistory, BucketHistoryChange, BucketSnapshot, HistoryChange, HistoryError,
-    PENDING_MS_MAX, SNAPSHOTS_MAX, SnapshotPeriod, SnapshotSchedule, SnapshotState, StoreHistory, 
+    PENDING_MS_MAX, SNAPSHOTS_MAX, SnapshotPeriod, SnapshotSchedule, SnapshotState, StoreHistory,
     snapshot_repairs,
 };
 pub use self::kms::{KMS_KEYS_MAX, KmsChange, KmsKey, KmsKeyVersion};

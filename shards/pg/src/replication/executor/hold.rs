@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 
-use stria_engine::Call;
+use stria_engine::{Call, keys::RESERVED_BUCKET};
 use stria_placement::{ClusterHold, ClusterMap};
 
 /// The kinds of writes that a hold can refuse.
@@ -31,6 +31,8 @@ impl HeldWrite {
             // These belong to reads, or clean up after a write that has failed.
             ReportRead(_) | Unpin(_) | FindCopy(_) | RequestBodyCheck(_) | GetBucketUsage(_) => None,
             CancelLayout(_) | Release(_) | ReleaseQuota(_) => None,
+            // The cut of a backup changes no object.
+            TakeCut(call) if call.bucket == RESERVED_BUCKET => None,
             _ => Some(Self::Client),
         }
     }

@@ -25,6 +25,8 @@ const PLAIN: &str = "plain";
 const ENCRYPTED: &str = "encrypted";
 const VERSIONED: &str = "versioned";
 pub const BUCKETS: [&str; 3] = [PLAIN, ENCRYPTED, VERSIONED];
+/// The snapshot of each bucket, which has the first change of each key.
+const SNAPSHOT: &str = "filled";
 /// Bodies in the WAL, in extents, and in fragments.
 const SIZES: [usize; 6] = [100, 1_000, 20_000, 60_000, 200_000, 600_000];
 /// The keys of a writer in each bucket. Some stay unchanged while the drives are copied.
@@ -67,6 +69,17 @@ pub fn create_buckets(address: SocketAddr) -> io::Result<()> {
     BUCKETS.into_iter().try_for_each(|bucket| put(format!("/{bucket}"), b""))?;
     let enabled = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     put(format!("/{VERSIONED}?versioning"), enabled)
+}
+
+/// Gives one bucket an undelete window, and takes a snapshot of each.
+pub fn keep_history(address: SocketAddr) -> io::Result<()> {
+    let mut client = Client::new(address);
+    let mut put = |target: String, body: &[u8]| {
+        let is_done = |response: &Response| response.is_success() || response.status == 409;
+        wait_for(&target, || client.request("PUT", &target, body).ok().filter(is_done)).map(drop)
+    };
+    put(format!("/-/v1/history/{PLAIN}/window"), br#"{"seconds": 3600}"#)?;
+    BUCKETS.into_iter().try_for_each(|bucket| put(format!("/-/v1/snapshots/{bucket}/{SNAPSHOT}"), b""))
 }
 
 /// The result of [`Writer::audit`].
@@ -175,6 +188,29 @@ impl Writer {
                 ensure(change.is_result_of(&response), || format!("{path} has lost version {version_id}"))?;
                 audit.promised += 1;
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that the snapshots have the objects of [`Self::fill`]. As in the live buckets, a key
+    /// that was changed during `uncertain` may be unreadable.
+    ///
+    /// # Errors
+    /// The first key that violates this.
+    pub fn audit_snapshots(&self, uncertain: &Range<Instant>, audit: &mut Audit) -> io::Result<()> {
+        let mut client = Client::new(self.address);
+        for (path, changes) in self.changes.iter().filter(|(_, changes)| changes[0].acknowledged.is_some()) {
+            let (bucket, key) = path.rsplit_once('/').expect("a bucket and a key");
+            let target = format!("{bucket}--{SNAPSHOT}-s3alias/{key}");
+            let is_uncertain =
+                |it: &Change| it.sent < uncertain.end && !it.was_acknowledged_before(uncertain.start);
+            let is_settled = uncertain.is_empty() || !changes.iter().any(is_uncertain);
+            let response = read(&mut client, &target, || !is_settled)?;
+            let is_kept = changes[0].is_result_of(&response);
+            ensure(is_kept || !is_settled && response.status >= 500, || {
+                format!("{target} is not what the snapshot had: GET gave {}", response.status)
+            })?;
+            audit.promised += usize::from(is_settled);
         }
         Ok(())
     }

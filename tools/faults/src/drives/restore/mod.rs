@@ -19,7 +19,7 @@ use stria_api::{cluster::ClusterStatus, erasure::Damage};
 use stria_harness::skip;
 
 use self::{
-    history::{Audit, Writer, create_buckets},
+    history::{Audit, Writer, create_buckets, keep_history},
     media::{Layout, Media},
 };
 use super::{create_home, get, wait_for};
@@ -116,6 +116,7 @@ fn drill(media: &Media, scenario: Scenario, seed: u64) -> io::Result<String> {
     }
     let has_packs = |status: &ClusterStatus| status.erasure.packed_bytes > 0;
     wait_for("packs", || get(setup, "/cluster/status").filter(has_packs))?;
+    keep_history(setup.listen)?;
 
     let stop = AtomicBool::new(false);
     let uncertain = thread::scope(|scope| {
@@ -266,6 +267,7 @@ fn audit(setup: &Setup, writers: &[Writer], uncertain: &Range<Instant>) -> io::R
     };
     let mut audit = Audit::default();
     writers.iter().try_for_each(|writer| writer.audit(uncertain, &is_reported, &mut audit))?;
+    writers.iter().try_for_each(|writer| writer.audit_snapshots(uncertain, &mut audit))?;
     ensure(audit.promised > 0, || "no write was acknowledged".to_owned())?;
     for path in &audit.unreadable {
         wait_for(&format!("report of {path}"), || is_reported(path).then_some(()))?;

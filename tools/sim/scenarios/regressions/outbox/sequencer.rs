@@ -5,7 +5,7 @@ use std::sync::Arc;
 use stria_base::{BucketStates, Hlc, Versioning};
 use stria_engine::{
     ObjectMeta,
-    backup::{RestoreRows, RestoredRow, ScanCursor, ScanRows},
+    backup::{PRESENT, RestoreRows, RestoredRow, ScanCursor, ScanRows},
     bucket_replication::PutReplica,
     calls::PutVersion,
     outbox::Task,
@@ -37,7 +37,7 @@ fn restore(original: &Subject) -> Subject {
     restored.receiver.set_down(true);
     let mut next = Some(ScanCursor::default());
     while let Some(cursor) = next {
-        let page = original.call(ScanRows { pg: PG, cursor }).expect("no faults");
+        let page = original.call(ScanRows { pg: PG, snapshot: PRESENT, cursor }).expect("no faults");
         next = page.next;
         for row in page.groups.into_iter().flat_map(|group| group.rows) {
             let rows = vec![RestoredRow { key: row.key, meta: row.meta, body: NewBody::None }];
