@@ -76,12 +76,7 @@ pub fn create(
     check_stable(&store, &store)?;
     let (previous_ms, previous) = previous_backup(repository, (&store, keys), options.is_full)?;
     let (checkpointed, existing) = (checkpoint::load(storage, keys, previous_ms)?, repository.packs()?);
-    // A clock that was set back must not lead to the name of an existing pack. Anyone can add a
-    // pack, so its name must not decide the id of the backup either.
-    let mut started_ms = now_ms().max(previous_ms + 1);
-    for pack in &existing {
-        started_ms += u64::from(pack.started_ms == started_ms);
-    }
+    let started_ms = choose_start_ms(previous_ms, &existing);
     let sequence = PackSequence { started_ms, ..PackSequence::default() };
     let transfer = Transfer::new("backup", (store.pg_count.into(), "PGs"), options.transfer);
     let snapshot = Snapshot::begin(server)?;
@@ -108,24 +103,14 @@ pub fn create(
             indexes.extend(copier.copy_if_available(pg)?);
         }
         copier.writer.flush()?;
-        Ok((indexes, copier.referenced, copier.segments))
+        Ok(ThreadResult { pgs: indexes, referenced: copier.referenced, segments: copier.segments })
     })?;
 
     // The metadata comes last, so that it has every bucket, key and tier that a row refers to.
     let mut metadata = export_metadata(server)?;
     check_stable(&store, &metadata.store)?;
     let mut copier = new_copier();
-    let mut contents = Contents { pgs: vec![None; store.pg_count.into()], ..Contents::default() };
-    let mut missing_pgs = BTreeSet::from_iter((0..store.pg_count).map(PgId));
-    for (pgs, referenced, segments) in copied {
-        for CopiedPg { pg, index } in pgs {
-            contents.pgs[pg] = index;
-            missing_pgs.remove(&PgId(pg as u16));
-        }
-        copier.referenced.extend(referenced);
-        contents.segments.merge(segments);
-    }
-    mark_unavailable(&mut metadata.store, &missing_pgs)?;
+    let mut contents = copier.gather(copied, &mut metadata.store)?;
     let (root, packs) = copier.finish(repository, &metadata, &mut contents)?;
     let mut manifest = Manifest {
         format: FORMAT,
@@ -150,6 +135,18 @@ pub fn create(
     // If the repository forbids this, pruning deletes them.
     let _ = checkpoint::delete_up_to(storage, manifest.started_ms);
     Ok(transfer.outcome(manifest, &metadata.store))
+}
+
+/// Returns the start time of a new backup, which names it and its packs.
+///
+/// A clock that was set back must not lead to the name of an existing pack. Anyone can add a pack,
+/// so its name must not decide the id of the backup either.
+fn choose_start_ms(previous_ms: u64, existing: &BTreeSet<PackId>) -> u64 {
+    let mut started_ms = now_ms().max(previous_ms + 1);
+    for pack in existing {
+        started_ms += u64::from(pack.started_ms == started_ms);
+    }
+    started_ms
 }
 
 /// Marks the buckets that may have objects in `missing_pgs`. Fails if no PG has been copied.
@@ -237,6 +234,13 @@ struct CopiedPg {
     index: Option<Chunk>,
 }
 
+/// The PGs that one thread has copied, and the packs and segments that they need.
+struct ThreadResult {
+    pgs: Vec<CopiedPg>,
+    referenced: BTreeSet<PackId>,
+    segments: ReferencedSegments,
+}
+
 /// One thread of a backup.
 struct Copier<'a> {
     server: &'a Endpoint,
@@ -260,6 +264,21 @@ impl Copier<'_> {
         let chunk = self.previous.list(bytes).map_or_else(|| self.writer.add(bytes), Ok)?;
         self.referenced.insert(chunk.pack);
         Ok(chunk)
+    }
+
+    /// Joins the results of all threads, and marks the buckets whose PGs none of them has copied.
+    fn gather(&mut self, results: Vec<ThreadResult>, store: &mut StoreInfo) -> Result<Contents, BackupError> {
+        let mut contents = Contents { pgs: vec![None; store.pg_count.into()], ..Contents::default() };
+        let mut missing_pgs = BTreeSet::from_iter((0..store.pg_count).map(PgId));
+        for ThreadResult { pgs, referenced, segments } in results {
+            for CopiedPg { pg, index } in pgs {
+                contents.pgs[pg] = index;
+                missing_pgs.remove(&PgId(pg as u16));
+            }
+            self.referenced.extend(referenced);
+            contents.segments.merge(segments);
+        }
+        mark_unavailable(store, &missing_pgs).map(|()| contents)
     }
 
     /// Writes the metadata, the contents and the set of all packs. Returns the references to the

@@ -77,8 +77,8 @@ pub struct Manifest {
     pub(crate) packs: Chunk,
     /// The sealed reference to the [`Contents`].
     pub(crate) contents: String,
-    /// The number of buckets that lack objects because they were unavailable. The metadata has their
-    /// names. Zero is not stored, so manifests without this field keep their context.
+    /// The number of buckets that lack objects because they were unavailable. The metadata has
+    /// their names. Zero is not stored, so manifests without this field keep their context.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub unavailable_buckets: u64,
 }

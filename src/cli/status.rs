@@ -60,7 +60,8 @@ struct StoreStatus {
     buckets: Option<usize>,
     objects: Option<u64>,
     stored_bytes: Option<u64>,
-    /// The lines about noncurrent versions, history and uploads. `stria bucket list` has their JSON.
+    /// The lines about noncurrent versions, history and uploads. `stria bucket list` has their
+    /// JSON.
     #[serde(skip)]
     reclaimable: String,
     /// Without the status of the cluster, these are the drives of this host.

@@ -137,7 +137,8 @@ pub struct RemainingCopies {
     pub is_live: bool,
     /// Whether the bucket's packs are being compacted, as by `stria bucket compact`.
     pub is_compacting: bool,
-    /// Whether the store has cold tiers. A segment keeps the bytes until it is rewritten or deleted.
+    /// Whether the store has cold tiers. A segment keeps the bytes until it is rewritten or
+    /// deleted.
     pub has_tiers: bool,
     /// Whether the bucket is replicated to other buckets or sites, which keep their own history.
     pub is_replicated: bool,

@@ -104,8 +104,8 @@ pub struct BucketRetention {
 
 /// The windows and snapshots of all buckets, as far as one copy of the metadata knows them.
 ///
-/// That copy has seen the beginning of every snapshot up to `last_id`. Such a snapshot has thus been
-/// deleted if it is missing here. Any greater id may be in use.
+/// That copy has seen the beginning of every snapshot up to `last_id`. Such a snapshot has thus
+/// been deleted if it is missing here. Any greater id may be in use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryRules {
     buckets: SharedMap<BucketId, Arc<BucketRetention>>,
@@ -150,6 +150,18 @@ impl HistoryRules {
 
     fn sets(&self, bucket: BucketId) -> impl Iterator<Item = &SnapshotSet> {
         self.buckets.get(&bucket).map(|it| &it.snapshots).into_iter().chain([&self.store])
+    }
+
+    /// Returns the known snapshots that cover `bucket`, pending or ready.
+    pub fn snapshots(&self, bucket: BucketId) -> impl Iterator<Item = SnapshotId> {
+        self.sets(bucket).flat_map(|set| set.ids.iter().copied())
+    }
+
+    /// Whether `id` is a ready snapshot of `bucket` alone.
+    #[must_use]
+    pub fn is_ready(&self, bucket: BucketId, id: SnapshotId) -> bool {
+        let own = self.buckets.get(&bucket).map(|it| &it.snapshots);
+        own.is_some_and(|set| id <= set.newest_ready && set.ids.binary_search(&id).is_ok())
     }
 
     /// Returns the newest ready snapshot of `bucket`. Every PG of the bucket has passed its cut.

@@ -306,7 +306,8 @@ impl<E: Env> Backup<'_, E> {
         Ok(RowsPage { groups: page.groups, next: Some(page.cursor) })
     }
 
-    /// Adds objects from `start` on. Returns the place of the next one, unless the bucket has ended.
+    /// Adds objects from `start` on. Returns the place of the next one, unless the bucket has
+    /// ended.
     async fn add_objects(
         self,
         pg: PgId,

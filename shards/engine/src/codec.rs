@@ -398,7 +398,7 @@ pub(crate) mod tests {
         assert_eq!([0, 11, 0x7f].map(ChecksumAlgorithm::from_stored), [None; 3]);
     }
 
-    /// Returns metadata with every tag. Its encoding is frozen in `golden.txt`.
+    /// Returns metadata with every tag but the lifetime. Its encoding is frozen in `golden.txt`.
     pub(crate) fn sample() -> ObjectMeta {
         ObjectMeta {
             size: 12_345,
@@ -435,6 +435,7 @@ pub(crate) mod tests {
                 }),
                 restore: Some(Restore::Done { until_ms: 8 }),
             })),
+            lifetime: None,
         }
     }
 

@@ -6,11 +6,12 @@
 
 use std::fmt::Write;
 
-use stria_base::{BucketId, DataId, ids::pg_of};
+use stria_base::{BucketId, DataId, Hlc, history::SnapshotId, ids::pg_of};
 use stria_bucket::events::EventName;
 
 use crate::{
     codec::{self, decode_value, encode_value},
+    history::{Lifetime, Removal},
     keys::{self, RowKind, UploadId},
     lock::{Lock, Retention},
     object::{ContentHeader, ObjectMeta, StorageClass, Version, VersionId},
@@ -70,6 +71,23 @@ fn metadata(text: &mut String) {
     }
 }
 
+fn history(text: &mut String) {
+    let (key, died, hlc) = (b"a\0b", SnapshotId(15), Hlc(16));
+    line(text, "key-object-history", &keys::history(BUCKET, key, None, died, hlc));
+    line(text, "key-version-history", &keys::history(BUCKET, key, Some(VersionId(8)), died, hlc));
+    line(text, "key-cut", &keys::cut(BUCKET));
+    line(text, "key-cut-of-all-buckets", &keys::cut(keys::RESERVED_BUCKET));
+    line(text, "cut", &encode_value(&SnapshotId(300)));
+    let removed = |is_lost| Some(Removal { died, hlc, time_ms: 17, is_lost });
+    for (name, removal) in [("born", None), ("removed", removed(false)), ("lost", removed(true))] {
+        let lifetime = Some(Box::new(Lifetime { born: SnapshotId(14), removal }));
+        let meta = ObjectMeta { lifetime, ..ObjectMeta::new(1, [2; 16]) };
+        let bytes = codec::encode(&meta);
+        line(text, &format!("meta-{name}"), &bytes);
+        assert_eq!(codec::decode(&bytes), Some(meta));
+    }
+}
+
 /// Appends the names of an enum's variants, by the numbers under which values store them.
 fn variants<T: serde::de::DeserializeOwned + std::fmt::Debug>(text: &mut String, name: &str) {
     let variants = (0u8..128).map_while(|number| decode_value::<T>(&encode_value(&number)));
@@ -86,5 +104,6 @@ fn rows_keep_their_encoding() {
     variants::<StorageClass>(&mut text, "storage-class");
     variants::<ContentHeader>(&mut text, "content-header");
     variants::<EventName>(&mut text, "event");
+    history(&mut text);
     expect_test::expect_file!["golden.txt"].assert_eq(&text);
 }

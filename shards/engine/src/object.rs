@@ -434,8 +434,8 @@ pub struct ObjectMeta {
     pub is_delete_marker: bool,
     /// The pointer and the restore of a row in a cold tier; `None` for any other row.
     pub tier: Option<Box<TierState>>,
-    /// The cuts between which the row has existed; `None` for a live row that all snapshots see. The
-    /// engine sets it for a new object, whatever the writer has given.
+    /// The cuts between which the row has existed; `None` for a live row that all snapshots see.
+    /// The engine sets it for a new object, whatever the writer has given.
     pub lifetime: Option<Box<Lifetime>>,
 }
 

@@ -231,8 +231,8 @@ impl<E: Env> Engine<E> {
         let is_visible = |row: &RowSnapshot| row.meta.lifetime().is_visible(row.meta.modified_ms, as_of);
         // An object that has not changed since a snapshot costs one read, as in the live bucket.
         if matches!((as_of, wanted), (AsOf::Snapshot(_), VersionSelector::Current | VersionSelector::Null)) {
-            self.history().check_not_deleted(locator.bucket, as_of)?;
             let live = self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key), range).await?;
+            self.history().check_not_deleted(locator.bucket, as_of)?;
             if let Some(row) = live.filter(|row| row.meta.version.is_none() && is_visible(row)) {
                 return Ok(row);
             }
@@ -244,6 +244,7 @@ impl<E: Env> Engine<E> {
             };
             // The row may have moved since it was found.
             let row = self.read_row(locator.pg, &found.row_key, range).await?;
+            self.history().check_not_deleted(locator.bucket, as_of)?;
             if let Some(row) =
                 row.filter(|row| is_visible(row) && row.meta.version.is_some() == found.head.is_versioned)
             {

@@ -4,6 +4,9 @@ use stria_engine::EngineError;
 use stria_s3::{ErrorCode, S3Error};
 use stria_store::StoreError;
 
+/// The element of an error that has the id of the snapshot which needs an object.
+pub(crate) const SNAPSHOT_ID: &str = "SnapshotId";
+
 /// Converts an engine error to an S3 error. Errors that need the operator's attention are logged
 /// here.
 #[must_use]
@@ -38,7 +41,7 @@ pub fn s3_error(error: EngineError) -> S3Error {
             ErrorCode::InsufficientStorage,
             "The store is too full to keep the object for a snapshot.",
         )
-        .with(crate::handlers::snapshot::SNAPSHOT_ID, id.to_string().as_bytes()),
+        .with(SNAPSHOT_ID, id.to_string().as_bytes()),
         EngineError::HistoryCorrupt => S3Error::new(
             ErrorCode::InternalError,
             "The object's data was corrupt already when it was overwritten or deleted.",

@@ -8,13 +8,11 @@ use stria_base::{
     history::{AsOf, SnapshotId},
 };
 use stria_engine::{EngineError, history::SumHistory};
-use stria_meta::Bucket;
+use stria_meta::{Bucket, services::resolve_alias};
 use stria_s3::{ErrorCode, Op, S3Error, bucket_name};
 
-use crate::{auth::request::Request, context::CoreState};
+use crate::{auth::request::Request, conn::error_map::SNAPSHOT_ID, context::CoreState};
 
-/// The element of an error that has the id of the snapshot which needs an object.
-pub(crate) const SNAPSHOT_ID: &str = "SnapshotId";
 /// The least time between two sums of history for the refusals of one core, in nanoseconds.
 const SUM_INTERVAL_NS: u64 = 100_000_000;
 
@@ -25,7 +23,7 @@ pub(crate) fn resolve(state: &CoreState, name: &str) -> Option<(Arc<Bucket>, Opt
     if let Some(bucket) = metadata.buckets.get(name) {
         return Some((bucket.clone(), None));
     }
-    let (bucket, snapshot) = metadata.resolve_alias(name)?;
+    let (bucket, snapshot) = resolve_alias(&metadata, name)?;
     Some((bucket.clone(), Some(AsOf::Snapshot(snapshot.id))))
 }
 

@@ -163,7 +163,8 @@ impl<E: Env> Volume<E> {
 /// The kinds of rows (the ninth byte of the key) that a deletion may add: outbox rows and
 /// tombstones. They are admitted like deletions, and their writer keeps them few on a full volume.
 const BOOKKEEPING_KINDS: std::ops::RangeInclusive<u8> = 0x10..=0x13;
-/// The kind of cut rows. A PG has one for each bucket at most, and a backup of a full store needs it.
+/// The kind of cut rows. A PG has one for each bucket at most, and a backup of a full store needs
+/// it.
 const CUT_KIND: u8 = 0x1b;
 
 fn adds_data(change: &Change) -> bool {

@@ -278,7 +278,7 @@ impl<E: Env> Store<E> {
             None => drop(pg.index.remove(&change.key)),
         }
         if let Some((.., Some(BodyRef::Extents(body)))) = old {
-            // Readers cannot find the body either if it has moved to a row whose key they do not know.
+            // Readers also lose a body that moves to a row whose key they do not know.
             self.0.pins.retain(&body);
             if !released_extents.is_empty() {
                 self.0.dropped.borrow_mut().push_back((frame, body.id, released_extents));

@@ -58,7 +58,8 @@ pub enum Access {
     EachRemote(&'static [&'static str]),
     /// The access of this S3 operation to the bucket in the path.
     Bucket(Op),
-    /// `s3:ListBucketVersions` on the bucket in the path, but not through an ACL or a public policy.
+    /// `s3:ListBucketVersions` on the bucket in the path, but not through an ACL or a public
+    /// policy.
     History,
     /// This action on the bucket in the path, which the caller's account must own.
     OwnBucket(&'static str),

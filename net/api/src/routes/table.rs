@@ -231,9 +231,9 @@ routes! {
     /// Sets the snapshot schedule of a bucket.
     SetSchedule: S3 PUT "/-/v1/history/{bucket}/schedule",
         OwnBucket(MANAGE_HISTORY), Always, ScheduleSettings => ScheduleSettings;
-    /// Takes the next step of a purge. It removes what the window has kept for at least `older-than`
-    /// seconds, and with `snapshots` also the snapshots of that age. With `key`, it instead removes
-    /// all history of one key, even from snapshots.
+    /// Takes the next step of a purge. It removes what the window has kept for at least
+    /// `older-than` seconds, and with `snapshots` also the snapshots of that age. With `key`, it
+    /// instead removes all history of one key, even from snapshots.
     PurgeHistory: S3 POST "/-/v1/history/{bucket}/purge" ? "older-than" & "snapshots" & "key" & "after",
         OwnBucket(MANAGE_HISTORY), Always, () => PurgePage;
     /// Takes a snapshot of a bucket.

@@ -291,7 +291,7 @@ pub(crate) fn load(
         ..Snapshot::default()
     };
     if let Some((_, history)) = cluster.iter().find(|(key, _)| *key == SNAPSHOTS) {
-        state.put_store_history(serde_json::from_slice(history)?);
+        crate::services::history::put_store_history(&mut state, serde_json::from_slice(history)?);
     }
     for (key, last) in headers {
         if let Some(first) = key.strip_prefix(TOMBSTONES) {

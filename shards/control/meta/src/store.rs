@@ -290,9 +290,9 @@ impl MetaStore {
         self.rewrite(Arc::new(Snapshot { cluster, locks: Arc::default(), ..Snapshot::clone(&self.current) }))
     }
 
-    /// Freezes all ledgers and marks all snapshots as damaged, because the volumes that go with this
-    /// store may lack rows. Returns the names of the ledgers. The store must not belong to a member of
-    /// a cluster.
+    /// Freezes all ledgers and marks all snapshots as damaged, because the volumes that go with
+    /// this store may lack rows. Returns the names of the ledgers. The store must not belong to a
+    /// member of a cluster.
     ///
     /// # Errors
     /// When LMDB fails.

@@ -117,6 +117,24 @@ pub enum ErasureChange {
     },
 }
 
+impl ErasureChange {
+    /// Returns the change that requests a compaction of `bucket` at `now_ms`, and keeps its
+    /// settings.
+    #[must_use]
+    pub fn compaction(map: &ClusterMap, bucket: BucketId, now_ms: u64) -> Self {
+        let BucketErasure { erasure, threshold, packing, .. } = map.erasure.of_bucket(bucket);
+        Self::SetBucket {
+            bucket: bucket.0,
+            erasure,
+            threshold,
+            reencode: map.is_reencoding(bucket),
+            packing,
+            compaction_ms: Some(now_ms + COMPACTION_SKEW_MS),
+            deleted: Vec::new(),
+        }
+    }
+}
+
 impl ClusterMap {
     /// Returns the form that `bucket` gives to new bodies. A fixed profile that has more fragments
     /// than the cluster has drives is replaced by the automatic one.
@@ -162,21 +180,6 @@ impl ClusterMap {
             .get(&bucket.0)
             .and_then(|own| own.reencode)
             .is_some_and(|form| form == self.body_form(bucket))
-    }
-
-    /// Returns the change that requests a compaction of `bucket` at `now_ms`, and keeps its settings.
-    #[must_use]
-    pub fn compaction_of(&self, bucket: BucketId, now_ms: u64) -> ErasureChange {
-        let BucketErasure { erasure, threshold, packing, .. } = self.erasure.of_bucket(bucket);
-        ErasureChange::SetBucket {
-            bucket: bucket.0,
-            erasure,
-            threshold,
-            reencode: self.is_reencoding(bucket),
-            packing,
-            compaction_ms: Some(now_ms + COMPACTION_SKEW_MS),
-            deleted: Vec::new(),
-        }
     }
 
     /// Whether an operator may be waiting for some bucket to be re-encoded or compacted.

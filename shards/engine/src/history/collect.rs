@@ -8,7 +8,10 @@ use std::{collections::BTreeSet, ops::ControlFlow};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use stria_base::{Amount, BucketId, PgId, history::SnapshotId};
+use stria_base::{
+    Amount, BucketId, PgId,
+    history::{AsOf, SnapshotId},
+};
 use stria_env::Env;
 use stria_store::{Change, RowView};
 
@@ -43,7 +46,8 @@ pub struct CollectHistory {
 /// The rows that [`CollectHistory`] deletes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum CollectionScope {
-    /// Those that no snapshot sees, and that were removed up to this time in milliseconds since 1970.
+    /// Those that no snapshot sees, and that were removed up to this time in milliseconds since
+    /// 1970.
     ExpiredBy(u64),
     /// All history of this key.
     Key(Bytes),
@@ -62,7 +66,8 @@ pub struct CollectedPage {
     pub cursor: Option<Box<[u8]>>,
 }
 
-/// Sums the history of one bucket, or of all, in some PGs. A bucket may be in the result repeatedly.
+/// Sums the history of one bucket, or of all, in some PGs. A bucket may be in the result
+/// repeatedly.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SumHistory {
     /// The PGs, all owned by the shard that runs the call.
@@ -156,12 +161,12 @@ impl<E: Env> History<'_, E> {
         // No wait may separate these checks from the commit.
         let (mut changes, mut orphaned_parts) = (Vec::new(), Vec::new());
         for key in unneeded {
-            assert!(keys::is_history(&key), "a collection deletes only history rows");
             let still_unneeded = |row: Option<RowView<'_>>, _| match row {
                 Some(row) if self.retention_in(&call, row)?.is_none() => decode_row(row).map(Some),
                 _ => Ok(None),
             };
             let Some(meta) = engine.0.store.newest(*pg, &key, still_unneeded)? else { continue };
+            self.assert_may_collect(&call, &key, meta.lifetime());
             page.removed = page.removed.plus(Amount { bytes: meta.size, objects: 1 });
             orphaned_parts.extend(meta.parts);
             changes.push(Change::Delete { key });
@@ -178,6 +183,13 @@ impl<E: Env> History<'_, E> {
         Ok(page)
     }
 
+    fn assert_may_collect(self, call: &CollectHistory, key: &[u8], lifetime: Lifetime) {
+        assert!(keys::is_history(key), "a collection deletes only history rows");
+        let rules = &self.engine.0.bucket_states.borrow().history;
+        let is_seen = rules.snapshots(call.bucket).any(|id| lifetime.is_visible(0, AsOf::Snapshot(id)));
+        assert!(!is_seen || matches!(call.scope, CollectionScope::Key(_)), "a snapshot loses an object");
+    }
+
     fn retention_in(self, call: &CollectHistory, row: RowView<'_>) -> Result<Option<Retention>, EngineError> {
         match call.scope {
             CollectionScope::ExpiredBy(expired_ms) => self.retention(call.bucket, row, expired_ms),
@@ -185,7 +197,8 @@ impl<E: Env> History<'_, E> {
         }
     }
 
-    /// Reads one page. Returns it without [`CollectedPage::removed`], and the keys of the rows to go.
+    /// Reads one page. Returns it without [`CollectedPage::removed`], and the keys of the rows to
+    /// go.
     async fn find_unneeded(
         self,
         call: &CollectHistory,

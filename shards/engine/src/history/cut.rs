@@ -1,9 +1,9 @@
 //! A primary's part in taking a snapshot.
 //!
-//! The coordinator first *freezes* the bucket in all its PGs, so that none sequences a creation or a
-//! removal. Each PG then sequences its cut row and thaws, provided that its freeze has lasted. All
-//! PGs were thus frozen at one instant, and the records before the cuts are exactly those that had
-//! been sequenced by then. No clock takes part, and no write in flight is waited for.
+//! The coordinator first *freezes* the bucket in all its PGs, so that none sequences a creation or
+//! a removal. Each PG then sequences its cut row and thaws, provided that its freeze has lasted.
+//! All PGs were thus frozen at one instant, and the records before the cuts are exactly those that
+//! had been sequenced by then. No clock takes part, and no write in flight is waited for.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -40,8 +40,8 @@ pub enum CutStep {
     Probe,
     /// Makes creations and removals wait, for at most [`FREEZE_NS_MAX`].
     Freeze,
-    /// Commits and flushes the cut rows, and thaws. Fails with `ConcurrentUpdate` unless the freezes
-    /// have lasted, or if a PG has passed a later snapshot.
+    /// Commits and flushes the cut rows, and thaws. Fails with `ConcurrentUpdate` unless the
+    /// freezes have lasted, if a PG has passed a later snapshot, or if this one has been deleted.
     Commit(SnapshotId, Vec<FreezeToken>),
 }
 
@@ -129,8 +129,8 @@ pub(super) fn cut_keys(bucket: BucketId) -> [keys::CutKey; 2] {
 }
 
 impl<E: Env> History<'_, E> {
-    /// Returns the newest snapshot of `bucket` that the log of `pg` has passed. The caller holds the
-    /// rows of [`cut_keys`].
+    /// Returns the newest snapshot of `bucket` that the log of `pg` has passed. The caller holds
+    /// the rows of [`cut_keys`].
     ///
     /// The rows decide while the metadata lags. The metadata decides in a PG that the bucket has
     /// gained in a resharding, or that has lost its cut in a disaster.
@@ -185,7 +185,9 @@ impl<E: Env> History<'_, E> {
         // No wait may separate the check of a freeze from its record.
         for token @ FreezeToken { pg, bucket, .. } in tokens.iter().copied() {
             let state = freezes.states.borrow_mut().insert(token, FreezeState::Committing);
-            if state != Some(FreezeState::Frozen(store.rollbacks(pg))) || self.cut(pg, bucket)? >= id {
+            let has_lasted = state == Some(FreezeState::Frozen(store.rollbacks(pg)));
+            let is_deleted = self.engine.0.bucket_states.borrow().history.is_deleted(bucket, id);
+            if !has_lasted || is_deleted || self.cut(pg, bucket)? >= id {
                 return Err(EngineError::ConcurrentUpdate);
             }
             // A read-only PG needs no cut, and its objects must still reach a backup.
@@ -203,7 +205,7 @@ impl<E: Env> History<'_, E> {
         for commit in commits {
             commit.wait().await?;
         }
-        // With a relaxed sync policy, a power cut could otherwise keep the snapshot but not its rows.
+        // With a relaxed sync policy, a power cut could otherwise lose rows of the snapshot.
         Ok(store.flush_through(store.last_written_frame()).await?)
     }
 }

@@ -128,8 +128,8 @@ impl<E: Env> History<'_, E> {
         (!is_repetition && (seen_by.is_some() || rules.window(bucket).is_some())).then_some(seen_by)
     }
 
-    /// Returns `None` if an inline body is corrupt on all replicas. Its object could otherwise never
-    /// be deleted.
+    /// Returns `None` if an inline body is corrupt on all replicas. Its object could otherwise
+    /// never be deleted.
     async fn body_for_history(
         self,
         pg: PgId,
@@ -137,11 +137,12 @@ impl<E: Env> History<'_, E> {
         row: &SequencedRow,
     ) -> Result<Option<NewBody>, EngineError> {
         let read = self.engine.body_for_rewrite(row).await;
-        let (BodyRef::Inline(inline), Err(EngineError::Store(StoreError::Corrupt { .. }))) =
-            (&row.body, &read)
-        else {
+        let (BodyRef::Inline(inline), Err(EngineError::Store(error))) = (&row.body, &read) else {
             return read.map(Some);
         };
+        if !matches!(error, StoreError::Corrupt { .. } | StoreError::Io { .. }) {
+            return read.map(Some);
+        }
         let bytes = match self.engine.0.peer_replicas.get() {
             Some(replicas) => {
                 let replicas = replicas.upgrade().ok_or(EngineError::Unreachable)?;
@@ -149,7 +150,12 @@ impl<E: Env> History<'_, E> {
             }
             None => None,
         };
-        Ok(bytes.map(|bytes| NewBody::Inline { id: inline.id, bytes }))
+        match (bytes, error) {
+            (Some(bytes), _) => Ok(Some(NewBody::Inline { id: inline.id, bytes })),
+            (None, StoreError::Corrupt { .. }) => Ok(None),
+            // The drive may still return the body.
+            (None, _) => read.map(Some),
+        }
     }
 
     /// Gives the rows of the new object or version `created` their lifetime. Its metadata may have

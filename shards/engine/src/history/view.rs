@@ -1,8 +1,8 @@
 //! Reads the objects and versions that a bucket had at a snapshot or a time.
 //!
 //! Such a state is spread over four kinds of rows. A scan therefore works in *rounds*. Each reads
-//! the same range of keys from one kind after the other, in the order in which rows move. A row that
-//! moves meanwhile is found at least once, and duplicates are dropped.
+//! the same range of keys from one kind after the other, in the order in which rows move. A row
+//! that moves meanwhile is found at least once, and duplicates are dropped.
 
 use std::{
     cmp::Reverse,
@@ -88,8 +88,8 @@ impl VisibleRow {
         self.position == other.position || self.head.is_null && other.head.is_null
     }
 
-    /// Orders colliding rows. The one that was removed first had not replaced the others yet. Of two
-    /// sightings of one row, the later one has its present key.
+    /// Orders colliding rows. The one that was removed first had not replaced the others yet. Of
+    /// two sightings of one row, the later one has its present key.
     fn precedence(&self) -> (Hlc, Reverse<&[u8]>) {
         (self.removal.map_or(Hlc(u64::MAX), |it| it.hlc), Reverse(&self.row_key))
     }
@@ -268,7 +268,7 @@ impl<E: Env> ViewScan<'_, E> {
         let is_visible =
             !keys::is_repetition(row_key, &head) && lifetime.is_visible(head.modified_ms, self.as_of);
         if scan.kind == RowKind::ObjectHistory {
-            scan.skip_to = self.next_candidate(&key, lifetime.removal?);
+            scan.skip_to = self.next_candidate(&key, lifetime.removal?, is_visible);
         } else if is_visible && self.is_newest_only && version_rank.is_some() {
             scan.skip_to = keys::after_rows_of(self.bucket, scan.kind, &key);
         }
@@ -291,13 +291,18 @@ impl<E: Env> ViewScan<'_, E> {
     ///
     /// A key has one object at a time, so the first that was removed after the wanted state is the
     /// only candidate. The rows are ordered by the cut at their removal, and then by its time.
-    fn next_candidate(&self, key: &[u8], removal: Removal) -> Vec<u8> {
+    /// That is the order of the removals only for the cuts of the bucket's ready snapshots. A
+    /// primary whose metadata lags may use another cut after a greater one has been collected.
+    fn next_candidate(&self, key: &[u8], removal: Removal, is_visible: bool) -> Vec<u8> {
+        let is_ordered = || self.engine.0.bucket_states.borrow().history.is_ready(self.bucket, removal.died);
         let at = |died, hlc| keys::history(self.bucket, key, None, died, hlc).into_vec();
         match self.as_of {
             AsOf::Snapshot(id) if removal.died < id => at(id, Hlc(0)),
-            AsOf::Snapshot(_) => keys::after_rows_of(self.bucket, RowKind::ObjectHistory, key),
+            AsOf::Snapshot(_) if is_visible || is_ordered() => {
+                keys::after_rows_of(self.bucket, RowKind::ObjectHistory, key)
+            }
             AsOf::Time(time_ms) if removal.time_ms <= time_ms => at(removal.died, Hlc::new(time_ms + 1, 0)),
-            AsOf::Time(_) => at(SnapshotId(removal.died.0.saturating_add(1)), Hlc(0)),
+            _ => at(SnapshotId(removal.died.0.saturating_add(1)), Hlc(0)),
         }
     }
 }

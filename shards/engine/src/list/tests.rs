@@ -177,8 +177,8 @@ proptest! {
         stored.iter().for_each(|(key, (count, is_versioned))| bucket.add(key, *count, *is_versioned));
         for kind in KINDS {
             let after = after.as_deref().map(ListMarker::key);
-            let prefix = prefix.clone().into();
-            let mut query = ListQuery { kind, prefix, delimiter: delimiter.into(), after, entries_max, bytes_max };
+            let (prefix, delimiter) = (prefix.clone().into(), delimiter.into());
+            let mut query = ListQuery { kind, as_of: None, prefix, delimiter, after, entries_max, bytes_max };
             let whole = bucket.expected(&query);
             let mut seen = ListPage::default();
             loop {

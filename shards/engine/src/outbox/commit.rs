@@ -349,7 +349,8 @@ impl<E: Env> Engine<E> {
         Ok(commit)
     }
 
-    /// Applies the history plan of `change`. Returns a hold of the new history row, if there is one.
+    /// Applies the history plan of `change`. Returns a hold of the new history row, if there is
+    /// one.
     fn add_history(
         &self,
         change: &ObjectChange<'_>,

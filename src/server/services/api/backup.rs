@@ -40,7 +40,7 @@ use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{ErrorCode, S3Error};
 use stria_sse::{KeyEnvelope, Method as Encryption};
 
-use super::tiers::unavailable;
+use super::{has_flag, tiers::unavailable};
 use crate::services::rewrap::count_secrets;
 
 /// The largest request, which names the objects of one page.
@@ -55,11 +55,6 @@ const TRANSFER_BYTES: u64 = 1 << 20;
 pub(super) fn parse_pg(state: &CoreState, text: &str) -> Result<PgId, S3Error> {
     let pg = text.parse().ok().filter(|pg| *pg < state.shared.pg_count).map(PgId);
     pg.ok_or(S3Error::new(ErrorCode::InvalidArgument, "The store has no such placement group."))
-}
-
-/// Whether the query has `name=true`.
-pub(super) fn is_set(request: &Request<'_>, name: &str) -> bool {
-    request.route.query.get_raw(name) == Some(b"true")
 }
 
 pub(super) fn malformed() -> Failure {
@@ -356,7 +351,7 @@ impl ObjectSender<'_> {
                 append_data(&mut self.frames, &bytes);
                 return self.flush(SEND_BYTES).await;
             }
-            FoundBody::Tiered if !is_set(self.request, "pointers") => {
+            FoundBody::Tiered if !has_flag(self.request, "pointers") => {
                 return self.send_tiered(row, meta.pointer().ok_or(EngineError::UnreadableRow)?).await;
             }
             FoundBody::None | FoundBody::Parts | FoundBody::Tiered | FoundBody::Bytes(_) => {

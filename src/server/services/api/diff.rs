@@ -75,8 +75,8 @@ pub(super) struct ComparedPage<const N: usize> {
     pub(super) next: Option<String>,
 }
 
-/// Lists the page that the parameters `prefix` and `after` select in each of `states`. `None` is the
-/// present one.
+/// Lists the page that the parameters `prefix` and `after` select in each of `states`. `None` is
+/// the present one.
 pub(super) async fn compare<const N: usize>(
     request: &Request<'_>,
     states: [Option<AsOf>; N],
@@ -115,8 +115,8 @@ async fn next_keys(request: &Request<'_>) -> Result<(Vec<(String, KeyState)>, bo
             }
         }
         let Some(next) = listing.page.next_marker() else { return Ok((keys, false)) };
-        // The next page may have more versions of the last key. That key is left to the next request,
-        // unless it is the only one.
+        // The next page may have more versions of the last key. That key is left to the next
+        // request, unless it is the only one.
         if keys.len() > 1 {
             keys.pop();
             return Ok((keys, true));

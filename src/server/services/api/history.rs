@@ -26,7 +26,7 @@ use stria_meta::{
     Bucket, Command,
     services::{BucketHistoryChange, BucketSnapshot, HistoryChange, SnapshotSchedule, SnapshotState},
 };
-use stria_placement::MapChange;
+use stria_placement::{ErasureChange, MapChange};
 use stria_s3::{ErrorCode, S3Error};
 
 use super::{commit, has_flag, parameter, seconds_parameter};
@@ -271,7 +271,7 @@ async fn finish_erasure(request: &Request<'_>, pg: PgId, key: &str) -> Result<Re
     let map = &metadata.cluster;
     let is_compacting = map.has_mappings() && map.body_form(bucket.bucket_id()).profile.is_some();
     if is_compacting {
-        let compaction = map.compaction_of(bucket.bucket_id(), state.now_ms());
+        let compaction = ErasureChange::compaction(map, bucket.bucket_id(), state.now_ms());
         commit(request, Command::Cluster(MapChange::Erasure(compaction))).await?;
     }
     Ok(RemainingCopies {

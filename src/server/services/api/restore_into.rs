@@ -36,7 +36,8 @@ use stria_s3::{
 use stria_sse::{KeyEnvelope, Method as Encryption};
 
 use super::{
-    backup::{is_set, malformed, read_messages, reserve_memory},
+    backup::{malformed, read_messages, reserve_memory},
+    has_flag,
     restore::FrameReader,
 };
 use crate::services::{
@@ -59,7 +60,7 @@ pub(super) async fn plan(
     body: &mut Body<'_>,
 ) -> Result<Vec<ObjectVerdict>, Failure> {
     let (bucket, messages) = (&*destination(request, name, id)?, read_messages(request, body).await?);
-    let verifies = is_set(request, "verify");
+    let verifies = has_flag(request, "verify");
     if verifies && messages.len() > 1 {
         return Err(malformed());
     }
@@ -244,11 +245,11 @@ pub(super) async fn receive_object(
     let object = BackedUpObject::parse(state, bucket, &row).ok_or_else(malformed)?;
     let mut meta = adopt(state, (object.source, bucket), object.meta.clone()).await?;
     meta.lock.retention = meta.lock.retention.or(default_retention(state, bucket));
-    if !is_set(request, "acls") {
+    if !has_flag(request, "acls") {
         meta.acl = Box::default();
     }
     let condition =
-        if is_set(request, "overwrite") { WriteCondition::Always } else { WriteCondition::Absent };
+        if has_flag(request, "overwrite") { WriteCondition::Always } else { WriteCondition::Absent };
     let default = Kms(state).default_of(bucket).filter(|_| meta.seal.is_empty());
     let writer =
         ObjectWriter::new(state, (bucket, &object.locator), CommitMode::NewObject(condition), default)

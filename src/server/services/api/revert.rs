@@ -28,11 +28,7 @@ use stria_meta::Bucket;
 use stria_s3::ErrorCode;
 use stria_sse::{KeyEnvelope, KeyId, Method};
 
-use super::{
-    backup::{is_set, reserve_memory},
-    restore_into::adopt,
-    undo::Rollback,
-};
+use super::{backup::reserve_memory, has_flag, restore_into::adopt, undo::Rollback};
 use crate::services::{
     bodies::{LocalFeed, OpenVersion, default_retention},
     object_writer::{CommitMode, ObjectWriter},
@@ -76,7 +72,7 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
     if is_changed {
         check_readable(if rollback.uses_history { past } else { request }, &old.meta)?;
     }
-    if is_changed && !is_set(request, "dry-run") {
+    if is_changed && !has_flag(request, "dry-run") {
         let (mut feed, mut parts) = (LocalFeed::new(&old), old.parts.iter());
         let next_part = async |_: &mut LocalFeed<'_>| {
             let Some((number, part)) = parts.next() else { return Ok(None) };
@@ -107,9 +103,9 @@ async fn current_object(
     }
 }
 
-/// Removes the grants to others than the owners of the object and of `bucket`. A client may have added
-/// them just before it deleted the object. Only a copy `in_place` keeps its owner. Returns whether
-/// any account has lost access.
+/// Removes the grants to others than the owners of the object and of `bucket`. A client may have
+/// added them just before it deleted the object. Only a copy `in_place` keeps its owner. Returns
+/// whether any account has lost access.
 fn withhold_grants(meta: &mut ObjectMeta, bucket: &Bucket, is_in_place: bool) -> bool {
     let Some(old) = auth::object_acl(meta) else { return false };
     let mut acl = if is_in_place { old.clone() } else { Acl::private(&bucket.owner) };

@@ -78,8 +78,8 @@ impl Rollback {
         Ok(rollback)
     }
 
-    /// Returns the step for a key, given its state `then` and `now`. Returns `None` if it is known to
-    /// be as it was.
+    /// Returns the step for a key, given its state `then` and `now`. Returns `None` if it is known
+    /// to be as it was.
     fn step(&self, key: String, then: KeyState, now: KeyState) -> Option<UndoStep> {
         let to_ms = if let Some(AsOf::Time(to_ms)) = self.as_of { to_ms } else { u64::MAX };
         let has_later_null = now.null.is_some_and(|null| {
@@ -156,8 +156,8 @@ fn wider_access(reason: &str) -> S3Error {
     S3Error::new(ErrorCode::WiderAccess, message)
 }
 
-/// Whether a policy of the bucket or of its owner's account decides by the tags of objects. Tags are
-/// not frozen, and neither restoring nor dropping them is safe then.
+/// Whether a policy of the bucket or of its owner's account decides by the tags of objects. Tags
+/// are not frozen, and neither restoring nor dropping them is safe then.
 fn do_tags_grant_access(request: &Request<'_>, bucket: &Bucket) -> bool {
     let accounts = request.state.snapshot.borrow().accounts.clone();
     let documents = accounts.by_canonical_id(&bucket.owner).into_iter().flat_map(|account| {
@@ -179,7 +179,8 @@ pub(super) async fn plan(request: &Request<'_>) -> Result<UndoPlan, Failure> {
         return Err(wider_access("Policies depend on the tags of objects, which may have changed").into());
     }
     let page = compare(request, [rollback.as_of, None]).await?;
-    // The window may have moved on or been purged meanwhile. A missing object would then be deleted.
+    // The window may have moved on or been purged meanwhile. A missing object would then be
+    // deleted.
     let current = request.bucket_named(&bucket.name)?;
     let rollback = Rollback { coverage: past_state(request, &current)?.1, ..rollback };
     let key_count =

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Invariant: the snapshots that cover a bucket become ready in the order of their ids. A pending
-//! snapshot is therefore dropped, or can no longer finish, once a later one begins.
+//! snapshot is therefore dropped once a later one begins.
 //!
 //! This state is local to a site. See docs/internals/history.md.
 
@@ -238,8 +238,6 @@ pub struct BackupSnapshot {
 pub struct StoreHistory {
     /// The greatest snapshot id that has been allocated.
     pub last_id: SnapshotId,
-    /// The greatest that a backup has got.
-    last_backup_id: SnapshotId,
     /// The snapshots of the running backups, oldest first. Only the last may be pending.
     pub backups: Vec<BackupSnapshot>,
     /// The undelete window of new buckets in milliseconds, or 0 for none.
@@ -406,27 +404,25 @@ impl Bucket {
     }
 }
 
-impl Snapshot {
-    /// Returns the bucket and the snapshot for which `alias` stands. See [`BucketSnapshot::alias`].
-    #[must_use]
-    pub fn resolve_alias(&self, alias: &str) -> Option<(&Arc<Bucket>, &BucketSnapshot)> {
-        let alias = alias.strip_suffix(ALIAS_SUFFIX)?;
-        if let Some((bucket, name)) = alias.rsplit_once("--") {
-            let bucket = self.buckets.get(bucket)?;
-            return Some((bucket, bucket.history().snapshot(name)?));
-        }
-        let (bucket, id) = alias.split_once('-')?;
-        let (bucket, id) = (BucketId(bucket.parse().ok()?), SnapshotId(id.parse().ok()?));
-        let bucket = self.buckets_with(BucketProperty::HistoryAndId(bucket), "").next()?;
-        Some((bucket, bucket.history().snapshots().find(|it| it.id == id)?))
+/// Returns the bucket and the snapshot for which `alias` stands. See [`BucketSnapshot::alias`].
+#[must_use]
+pub fn resolve_alias<'s>(state: &'s Snapshot, alias: &str) -> Option<(&'s Arc<Bucket>, &'s BucketSnapshot)> {
+    let alias = alias.strip_suffix(ALIAS_SUFFIX)?;
+    if let Some((bucket, name)) = alias.rsplit_once("--") {
+        let bucket = state.buckets.get(bucket)?;
+        return Some((bucket, bucket.history().snapshot(name)?));
     }
+    let (bucket, id) = alias.split_once('-')?;
+    let (bucket, id) = (BucketId(bucket.parse().ok()?), SnapshotId(id.parse().ok()?));
+    let bucket = state.buckets_with(BucketProperty::HistoryAndId(bucket), "").next()?;
+    Some((bucket, bucket.history().snapshots().find(|it| it.id == id)?))
+}
 
-    /// Replaces [`Self::history`], and updates the rules that follow from it.
-    pub(crate) fn put_store_history(&mut self, history: StoreHistory) {
-        let backups = SnapshotSet::new(history.backups.iter().map(|it| (it.id, it.renewals > 0)));
-        Arc::make_mut(&mut self.states).history.set_store(backups, history.last_id);
-        self.history = Arc::new(history);
-    }
+/// Replaces [`Snapshot::history`], and updates the rules that follow from it.
+pub(crate) fn put_store_history(state: &mut Snapshot, history: StoreHistory) {
+    let backups = SnapshotSet::new(history.backups.iter().map(|it| (it.id, it.renewals > 0)));
+    Arc::make_mut(&mut state.states).history.set_store(backups, history.last_id);
+    state.history = Arc::new(history);
 }
 
 /// Gives a new bucket the default window.
@@ -439,7 +435,7 @@ pub(crate) fn with_default_window(state: &Snapshot, bucket: Bucket) -> Bucket {
     bucket.with_history(history)
 }
 
-/// Returns `bucket` without its pending snapshot, whose cuts a resharding would not follow.
+/// Returns `bucket` without its pending snapshot, whose cuts could no longer be relied on.
 pub(crate) fn without_pending_snapshot(bucket: &Bucket) -> Bucket {
     let mut history = bucket.history().clone();
     history.drop_pending();
@@ -467,8 +463,12 @@ pub(super) fn change_history(state: &mut Snapshot, change: &HistoryChange) -> Re
             if store.backups.len() >= BACKUPS_MAX {
                 return Err(HistoryError::Invalid("Too many backups are running.").into());
             }
-            store.last_backup_id = store.allocate_id(*now_ms)?;
-            store.backups.push(BackupSnapshot { id: store.last_id, created_ms: *now_ms, renewals: 0 });
+            let id = store.allocate_id(*now_ms)?;
+            store.backups.push(BackupSnapshot { id, created_ms: *now_ms, renewals: 0 });
+            // Their cuts could arrive after that of the backup has been collected.
+            for bucket in state.clone().buckets_with(BucketProperty::PendingSnapshot, "") {
+                state.put_bucket(without_pending_snapshot(bucket));
+            }
         }
         HistoryChange::RenewBackup(id) => store.backup_mut(*id)?.renewals += 1,
         HistoryChange::EndBackup(id) => store.backups.retain(|it| it.id != *id),
@@ -477,7 +477,7 @@ pub(super) fn change_history(state: &mut Snapshot, change: &HistoryChange) -> Re
     if state.history.backups.iter().any(|old| store.backups.iter().all(|it| it.id != old.id)) {
         store.release_generation = store.generation;
     }
-    state.put_store_history(store);
+    put_store_history(state, store);
     Ok(())
 }
 
@@ -516,7 +516,7 @@ fn change_bucket(
                 state: SnapshotState::Pending,
             });
         }
-        BucketHistoryChange::Finish(id) if is_pending(id) && *id > store.last_backup_id => history.finish(),
+        BucketHistoryChange::Finish(id) if is_pending(id) => history.finish(),
         BucketHistoryChange::Finish(id) if history.snapshots().any(|it| it.id == *id) => {}
         BucketHistoryChange::Finish(_) => return Err(HistoryError::NoSuchSnapshot.into()),
         BucketHistoryChange::Abandon(id) if is_pending(id) => history.drop_pending(),
@@ -572,12 +572,15 @@ pub(crate) fn mark_snapshots_damaged(state: &mut Snapshot) {
         state.put_bucket(bucket.with_history(history));
     }
     let generation = state.history.generation + 1;
-    state.put_store_history(StoreHistory {
-        backups: Vec::new(),
-        generation,
-        release_generation: generation,
-        ..StoreHistory::clone(&state.history)
-    });
+    put_store_history(
+        state,
+        StoreHistory {
+            backups: Vec::new(),
+            generation,
+            release_generation: generation,
+            ..StoreHistory::clone(&state.history)
+        },
+    );
 }
 
 /// Returns `state` as a backup must have it. A backup holds no history, so the snapshots are gone
@@ -590,7 +593,7 @@ pub(super) fn without_history(state: &Snapshot) -> Snapshot {
         history.window.iter_mut().for_each(|it| it.since_ms = it.since_ms.max(state.history.last_id.0));
         next.put_bucket(bucket.with_history(history));
     }
-    next.put_store_history(StoreHistory { backups: Vec::new(), ..StoreHistory::clone(&state.history) });
+    put_store_history(&mut next, StoreHistory { backups: Vec::new(), ..StoreHistory::clone(&state.history) });
     next
 }
 

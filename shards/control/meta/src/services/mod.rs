@@ -24,7 +24,7 @@ use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
 pub use self::history::{
     BackupSnapshot, BucketHistory, BucketHistoryChange, BucketSnapshot, HistoryChange, HistoryError,
     PENDING_MS_MAX, SNAPSHOTS_MAX, SnapshotPeriod, SnapshotSchedule, SnapshotState, StoreHistory,
-    snapshot_repairs,
+    resolve_alias, snapshot_repairs,
 };
 pub use self::kms::{KMS_KEYS_MAX, KmsChange, KmsKey, KmsKeyVersion};
 pub(crate) use self::ledger::freeze_ledgers;

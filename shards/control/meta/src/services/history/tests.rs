@@ -1,3 +1,5 @@
+//! Tests of the commands that change windows, snapshots and schedules.
+
 use super::{BucketHistoryChange::*, *};
 use crate::MetaStore;
 
@@ -31,7 +33,7 @@ fn names(state: &Snapshot) -> Vec<&str> {
 #[test]
 fn a_pending_snapshot_blocks_others_only_while_its_creator_may_be_alive() {
     let first = apply(&with_bucket(), begin("a", None, 100)).expect("it is the first");
-    assert!(names(&first).is_empty() && first.resolve_alias("photos--a-s3alias").is_none());
+    assert!(names(&first).is_empty() && resolve_alias(&first, "photos--a-s3alias").is_none());
     assert_eq!(apply(&first, begin("b", None, 200)), Err(HistoryError::Busy.into()));
     let second = apply(&first, begin("b", None, 100 + PENDING_MS_MAX)).expect("the first is old");
     let late = apply(&second, of_bucket(Finish(first.history.last_id)));
@@ -44,9 +46,9 @@ fn snapshots_of_a_bucket_and_of_a_backup_become_ready_in_the_order_of_their_ids(
     let pending = apply(&with_bucket(), begin("a", None, 100)).expect("it is the first");
     let backup = apply(&pending, HistoryChange::BeginBackup(100)).expect("it takes precedence");
     assert!(apply(&backup, of_bucket(Finish(pending.history.last_id))).is_err());
-    let abandoned = apply(&backup, of_bucket(Abandon(pending.history.last_id))).expect("it is pending");
-    assert_eq!(take(&abandoned, "a", None), Err(HistoryError::Busy.into()));
-    let ready = apply(&abandoned, HistoryChange::RenewBackup(backup.history.last_id)).expect("it exists");
+    assert!(backup.states.history.is_deleted(BUCKET, pending.history.last_id));
+    assert_eq!(take(&backup, "a", None), Err(HistoryError::Busy.into()));
+    let ready = apply(&backup, HistoryChange::RenewBackup(backup.history.last_id)).expect("it exists");
     assert_eq!(names(&take(&ready, "a", None).expect("nothing is pending")), ["a"]);
 }
 
@@ -83,7 +85,7 @@ fn every_snapshot_has_an_alias_that_is_a_valid_bucket_name() {
     let aliases = Vec::from_iter(bucket.history().snapshots().map(|it| it.alias(bucket)));
     assert_eq!(aliases, ["photos--a-1-s3alias", "0-101-s3alias"]);
     for (alias, snapshot) in aliases.iter().zip(bucket.history().snapshots()) {
-        assert_eq!(state.resolve_alias(alias), Some((bucket, snapshot)));
+        assert_eq!(resolve_alias(&state, alias), Some((bucket, snapshot)));
     }
     for name in ["", "A", "-a", "a-", "a--b", "a.b", "daily-1", &format!("{long_name}n")] {
         assert!(take(&state, name, None).is_err(), "{name:?}");
