@@ -37,7 +37,12 @@ fn a_seed_is_one_trace() {
     for workload in Workload::ALL {
         let is_costly = matches!(
             workload,
-            Workload::Erasure | Workload::Packs | Workload::Hosts | Workload::Outbox | Workload::Services
+            Workload::Erasure
+                | Workload::Packs
+                | Workload::Hosts
+                | Workload::Outbox
+                | Workload::Services
+                | Workload::Snapshots
         );
         for seed in 1_000..if is_costly { 1_001 } else { 1_020 } {
             assert_eq!(run_one(workload, seed, 60), run_one(workload, seed, 60), "seed {seed}");

@@ -17,6 +17,7 @@
 pub mod cluster;
 pub mod drive;
 pub mod engine;
+pub mod history;
 pub mod oplog;
 pub mod outbox;
 pub mod plan;

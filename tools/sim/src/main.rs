@@ -24,7 +24,7 @@ use stria_sim::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const HELP: &str = "\
-stria-sim [--seeds A..B] [--ops N] [--workload store|engine|cluster|erasure|packs|hosts|losses|outbox|services|sites] [--jobs N] [--log]
+stria-sim [--seeds A..B] [--ops N] [--workload store|engine|cluster|erasure|packs|hosts|losses|outbox|services|snapshots|sites] [--jobs N] [--log]
 
 Runs seeds A to B-1 (0..100) of a workload (store and engine) with about N operations (200) on N threads (1). At the
 first broken promise it prints the last operations and the command that repeats the run, and exits with 1.

@@ -40,13 +40,15 @@ pub enum Workload {
     Outbox,
     /// Three hosts on which lifecycle rules, tier collection and rewraps race with clients.
     Services,
+    /// Four or five hosts on which snapshots are taken, read and deleted under all of those.
+    Snapshots,
     /// Three sites that replicate a bucket to each other.
     Sites,
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Store,
         Self::Engine,
         Self::Cluster,
@@ -56,6 +58,7 @@ impl Workload {
         Self::Losses,
         Self::Outbox,
         Self::Services,
+        Self::Snapshots,
         Self::Sites,
     ];
 
@@ -72,6 +75,7 @@ impl Workload {
             Self::Losses => "losses",
             Self::Outbox => "outbox",
             Self::Services => "services",
+            Self::Snapshots => "snapshots",
             Self::Sites => "sites",
         }
     }
@@ -98,6 +102,7 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
         Workload::Losses => multi_drive::run_losses(seed),
         Workload::Outbox => notifications::run(seed, ops),
         Workload::Services => services::run(seed, ops),
+        Workload::Snapshots => services::snapshots::run(seed, ops),
         Workload::Sites => sites::run(seed, ops),
     }
 }

@@ -121,6 +121,7 @@ const STEPS: &[Step] = &[
     simulated("simulator, losses of several drives", 10, || simulate("losses", 60)),
     simulated("simulator, outbox", 10, || simulate("outbox", 32)),
     simulated("simulator, services", 10, || simulate("services", 30)),
+    simulated("simulator, snapshots", 15, || simulate("snapshots", 12)),
     computing("simulator, control plane", 30, || {
         let seeds = format!("{:?}", turn().seeds(12));
         succeeds(&mut simulator::start(TESTED, &["--workload", "control", "--seeds", &seeds, "--jobs", "2"]))

@@ -300,7 +300,8 @@ impl Mutant<'_> {
     /// Returns the probes for a new mutant, cheap ones first. Mutants whose names start with that
     /// of a workload of several drives run it, and all others the single-drive workloads.
     fn search_order(self, faults: &str) -> [Probe<'_>; 4] {
-        let workloads = ["cluster", "control", "erasure", "hosts", "outbox", "packs", "services", "sites"];
+        let workloads =
+            ["cluster", "control", "erasure", "hosts", "outbox", "packs", "services", "sites", "snapshots"];
         match workloads.into_iter().find(|workload| self.0.starts_with(workload)) {
             Some(workload) => [
                 Probe::Seeds { workload, seeds: 0..SEEDS_FIRST, faults },

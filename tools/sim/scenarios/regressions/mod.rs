@@ -10,6 +10,7 @@ mod defrag;
 mod discard;
 mod early_reads;
 mod expiration;
+mod history;
 mod index_shares;
 mod irreversible;
 mod log_rollover;

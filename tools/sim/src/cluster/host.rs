@@ -9,10 +9,11 @@ use std::{
     net::SocketAddr,
     ops::RangeInclusive,
     rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 
-use stria_base::{CoreId, PgId};
+use stria_base::{BucketStates, CoreId, PgId};
 use stria_drive::{ClusterJoin, Maintenance};
 use stria_engine::cache::BodyCache;
 use stria_env::{
@@ -294,11 +295,18 @@ impl SimCluster {
         let scrubbing = ScrubConfig { deep_ns: period_ns, shallow_ns: period_ns, ..ScrubConfig::default() };
         self.receiver.borrow().iter().for_each(|receiver| receiver.attach(router));
         router.engine().rewrapping().set_key_fence(self.key_fence.borrow().clone());
+        drop(router.engine().set_bucket_states(&self.bucket_states[usize::from(drive) - 1].borrow()));
         Maintenance::new(router.clone()).start(scrubbing);
         router.env().spawn(self.clone().report(drive, router.clone()));
         router.env().spawn(self.clone().report_sync(drive, router.clone()));
         let erasure = ErasureMaintenance::start(router, self.erasure.get()).expect("it joined");
         router.env().spawn(self.clone().report_erasure(drive, erasure));
+    }
+
+    /// Gives a drive the states of the buckets, which it keeps across restarts.
+    pub fn set_bucket_states(&self, drive: u16, states: Arc<BucketStates>) {
+        self.routers(drive).iter().for_each(|router| drop(router.engine().set_bucket_states(&states)));
+        self.bucket_states[usize::from(drive) - 1].replace(states);
     }
 
     /// Kills the process of the host of `drive`, or cuts its power.

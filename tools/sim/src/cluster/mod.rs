@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{PgId, VolumeId};
+use stria_base::{BucketStates, PgId, VolumeId};
 use stria_env::{Env, sync::Notify};
 use stria_pg::{ErasureMaintenance, ErasureOptions, Router};
 use stria_placement::{
@@ -138,6 +138,8 @@ pub struct SimCluster {
     receiver: RefCell<Option<Rc<crate::outbox::SimReceiver>>>,
     /// The key fence of drives that start from now on.
     key_fence: RefCell<stria_engine::rewrap::KeyFence>,
+    /// The states of the buckets as each drive last got them.
+    bucket_states: Vec<RefCell<Arc<BucketStates>>>,
     watch: InvariantChecker,
 }
 
@@ -182,6 +184,7 @@ impl SimCluster {
             erasure: Cell::default(),
             receiver: RefCell::default(),
             key_fence: RefCell::default(),
+            bucket_states: machines.iter().map(|_| RefCell::default()).collect(),
             scrubs: Cell::new(true),
             checks_invariants: Cell::new(true),
             corrupted_drive: Cell::new(None),

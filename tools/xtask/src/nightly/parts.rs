@@ -125,6 +125,12 @@ pub const PARTS: &[Part] = &[
         ..SIMULATOR
     },
     Part {
+        name: "simulator, snapshots",
+        seconds: 300,
+        work: Work::Alone(|unit| simulate("snapshots", unit)),
+        ..SIMULATOR
+    },
+    Part {
         name: "simulator, sites",
         seconds: 60,
         work: Work::Alone(|unit| simulate("sites", unit)),

@@ -4,12 +4,18 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 use stria_base::{
-    BucketStates, ids,
+    BucketStates,
+    history::AsOf,
+    ids,
     reshard::{ReshardChange, Sharding},
 };
 use stria_engine::calls::ObjectLocator;
 use stria_pg::ReshardTask;
-use stria_sim::cluster::clients::{PGS, content};
+use stria_services::history::take_cuts;
+use stria_sim::{
+    cluster::clients::{PGS, content},
+    history::{self, SimMetadata, SimObject},
+};
 
 use super::*;
 
@@ -49,17 +55,21 @@ async fn read(router: &Router<SimEnv>, locator: ObjectLocator) -> Result<Bytes, 
 
 /// Plays the control plane: gives all shards the current state, and starts their pending tasks. A
 /// drive crashes shortly afterwards in each of the first `crashes` rounds.
-async fn run_to_end(cluster: &Rc<SimCluster>, sharding: &Rc<RefCell<Sharding>>, crashes: u64, cancels: bool) {
+async fn run_to_end(
+    cluster: &Rc<SimCluster>,
+    mut states: BucketStates,
+    sharding: &Rc<RefCell<Sharding>>,
+    crashes: u64,
+    cancels: bool,
+) {
     for round in 0..200 {
         if cancels && round == 1 {
             // It may be too late for that.
             let _ = sharding.borrow_mut().apply(ReshardChange::Cancel, PGS);
         }
-        let mut states = BucketStates::default();
         states.set_sharding(BUCKET, sharding.borrow().clone());
-        let (states, routers) =
-            (Arc::new(states), Vec::from_iter((1..cluster.count()).flat_map(|id| cluster.routers(id))));
-        routers.iter().for_each(|router| drop(router.engine().set_bucket_states(&states)));
+        let routers = Vec::from_iter((1..cluster.count()).flat_map(|id| cluster.routers(id)));
+        routers.iter().for_each(|router| drop(router.engine().set_bucket_states(&Arc::new(states.clone()))));
         if !sharding.borrow().is_changing() {
             return;
         }
@@ -94,7 +104,7 @@ fn resharding_survives_crashes_and_leaves_one_copy_of_each_object() {
             }
             let sharding = Rc::new(RefCell::new(Sharding { pgs: OLD_PGS, ..Sharding::default() }));
             sharding.borrow_mut().apply(ReshardChange::Begin(NEW_PGS), PGS).expect("possible");
-            run_to_end(&cluster, &sharding, seed - 1, seed.is_multiple_of(3)).await;
+            run_to_end(&cluster, BucketStates::default(), &sharding, seed - 1, seed.is_multiple_of(3)).await;
             wait_until_repaired(&cluster).await;
             let (pgs, router) = (sharding.borrow().pgs, router(&cluster, 2));
             for key in 0..OBJECTS {
@@ -114,6 +124,40 @@ fn resharding_survives_crashes_and_leaves_one_copy_of_each_object() {
             assert_eq!((usage[0].objects, usage[0].body_bytes), (OBJECTS, (0..OBJECTS).map(size).sum()));
         });
     }
+}
+
+#[test]
+fn history_follows_its_keys_and_the_new_pgs_keep_what_a_snapshot_sees() {
+    on_drives(4, async |cluster| {
+        let (metadata, current) = (SimMetadata::default(), VersionSelector::Current);
+        let mode = |key: u64| if key % 4 < 2 { Versioning::Off } else { Versioning::Suspended };
+        let gateway = router(&cluster, 1).pg_client();
+        for key in 0..OBJECTS {
+            let object = SimObject { parts: 2 * u16::from(key % 5 == 0), ..SimObject::new(key, size(key)) };
+            object.put(&gateway, locate(key, OLD_PGS), mode(key)).await.expect("all are up");
+        }
+        let id = metadata.begin(BUCKET, 1).expect("it is the first");
+        take_cuts(&gateway, BUCKET, &[locate(0, OLD_PGS).pg], id).await.expect("all are up");
+        assert!(metadata.finish(BUCKET, id));
+        for key in (0..OBJECTS).step_by(2) {
+            history::delete(&gateway, locate(key, OLD_PGS), current, mode(key)).await.expect("all are up");
+        }
+        let sharding = Rc::new(RefCell::new(Sharding { pgs: OLD_PGS, ..Sharding::default() }));
+        sharding.borrow_mut().apply(ReshardChange::Begin(NEW_PGS), PGS).expect("possible");
+        run_to_end(&cluster, BucketStates::clone(&metadata.states()), &sharding, 2, false).await;
+        wait_until_repaired(&cluster).await;
+        let gateway = router(&cluster, 1).pg_client();
+        for key in 0..OBJECTS {
+            let locator = locate(key, NEW_PGS);
+            SimObject::new(OBJECTS, 10).put(&gateway, locator.clone(), mode(key)).await.expect("all are up");
+            let read = history::read_object(&gateway, &locator, current, Some(AsOf::Snapshot(id))).await;
+            assert_eq!(read.map(|(meta, _)| history::number_of(meta.etag.md5)).ok(), Some(key));
+        }
+        audit(&cluster);
+        wait_until_consistent(&cluster).await;
+        let usage = gateway.bucket_usage(vec![BUCKET]).await.expect("all are up");
+        assert_eq!(usage[0].history_objects, OBJECTS);
+    });
 }
 
 /// The copies of packed bodies are replicas, which would take several times their space.
@@ -140,7 +184,7 @@ fn copies_are_packed_before_the_resharding_ends() {
         // Fewer bodies than a stripe has cells do not make a pack.
         assert!(Census::take(&cluster).await.replicated < 4);
 
-        run_to_end(&cluster, &sharding, 0, false).await;
+        run_to_end(&cluster, states, &sharding, 0, false).await;
         for key in keys() {
             let body = read(&router(&cluster, 2), locate(key, NEW_PGS)).await.expect("all are up");
             assert_eq!(body, content(key, size(key)));

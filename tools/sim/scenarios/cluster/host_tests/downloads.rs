@@ -13,7 +13,10 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_pg::{BodySource, PinGuard};
-use stria_sim::cluster::clients::{content, locator, put, write_body};
+use stria_sim::{
+    cluster::clients::{content, locator, put, write_body},
+    history::SimObject,
+};
 
 use super::*;
 
@@ -41,7 +44,7 @@ async fn source_of(gateway: &PgClient<SimEnv>, found: &Found) -> Result<BodySour
                 .await?;
             (part.body, vec![keys::part(locator(KEY).bucket, parts.id, 1)])
         }
-        None => (found.body.clone(), locator(KEY).rows(None)),
+        None => (found.body.clone(), locator(KEY).rows(&found.meta)),
     };
     Ok(match body {
         FoundBody::Extents(body) => BodySource::new(gateway, body, PG, || rows),
@@ -106,6 +109,27 @@ fn a_download_of_an_overwritten_object_survives_a_failover() {
 #[test]
 fn a_download_survives_an_overwrite_after_a_failover() {
     download_across_failover(false);
+}
+
+/// The reader knows only the row in which it has found the body.
+#[test]
+fn a_download_survives_the_move_of_its_body_to_history_and_a_failover() {
+    for layout in all_layouts() {
+        on_hosts(1, layout, async move |cluster| {
+            let primary = cluster.primary(PG);
+            let gateway = gateway(&cluster, primary);
+            history::put_and_cut(&gateway, SimObject::new(1, LARGE_BYTES)).await;
+            let (found, _pin) = look_up(&gateway).await;
+            put(&gateway, KEY, 2, 100).await.expect("all drives are up");
+            sleep(&cluster, SECOND_NS).await;
+            assert!(cluster.stop(primary).await);
+            sleep(&cluster, 10 * SECOND_NS).await;
+            let source = source_of(&gateway, &found).await.expect("the body is large");
+            let read = source.read_range(0, LARGE_BYTES).await;
+            assert!(read.is_ok_and(|it| it == content(1, LARGE_BYTES)), "{layout:?}");
+            history::verify_snapshot(&gateway).await;
+        });
+    }
 }
 
 /// The replicas have the record of the write, but have not been told that it is committed.

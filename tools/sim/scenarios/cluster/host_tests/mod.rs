@@ -2,6 +2,7 @@
 
 mod downloads;
 mod gateways;
+mod history;
 mod in_sync;
 mod listings;
 mod re_forming;

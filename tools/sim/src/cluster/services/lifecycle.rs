@@ -35,7 +35,7 @@ pub(super) struct Expiry {
     pass_ms: Cell<u64>,
 }
 
-fn rules() -> Lifecycle {
+pub(super) fn rules() -> Lifecycle {
     Lifecycle(vec![Rule {
         id: String::new(),
         prefix: String::new(),

@@ -1,10 +1,12 @@
 //! The services workload: lifecycle rules, tier passes and rewraps run in a failing cluster, while
 //! clients change the same objects.
 //!
-//! Each service has a bucket and an oracle of its own, and a seed picks one.
+//! Each service has a bucket and an oracle of its own, and a seed picks one. The [snapshots]
+//! workload runs them all together.
 
 mod lifecycle;
 mod rewrap;
+pub mod snapshots;
 mod tier_host;
 mod tiers;
 
@@ -43,6 +45,9 @@ const KEYS: u8 = 3;
 
 /// A service with its clients and its oracle.
 trait Scenario: 'static {
+    /// The number of concurrent clients.
+    const CLIENTS: u8 = KEYS;
+
     /// Makes one change as the client of `key`, which may stand for a group of keys.
     async fn write(self: &Rc<Self>, run: &Run, key: u8);
 
@@ -65,10 +70,18 @@ fn locator(key: u8) -> ObjectLocator {
 }
 
 fn scan(gateway: &PgClient<SimEnv>) -> BucketScan<'_, SimEnv> {
-    BucketScan::new(gateway, (PG, BUCKET), Throttle::time_share(50), &|| Ok(()))
+    scan_of(gateway, (PG, BUCKET))
+}
+
+fn scan_of(gateway: &PgClient<SimEnv>, place: (PgId, BucketId)) -> BucketScan<'_, SimEnv> {
+    BucketScan::new(gateway, place, Throttle::time_share(50), &|| Ok(()))
 }
 
 impl Run {
+    fn new(cluster: Rc<SimCluster>) -> Rc<Self> {
+        Rc::new(Self { cluster, is_over: Cell::new(false), acked: Cell::new(0) })
+    }
+
     async fn pause(&self, ns_max: u64) {
         sleep(&self.cluster, self.cluster.world.rng(|rng| rng.below(ns_max))).await;
     }
@@ -131,7 +144,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let cluster = new_cluster(seed, 1, Topology::Three);
     cluster.scrubs.set(false);
     let (world, rounds) = (cluster.world.clone(), ops.div_ceil(OPS_PER_ROUND));
-    let run = Rc::new(Run { cluster, is_over: Cell::new(false), acked: Cell::new(0) });
+    let run = Run::new(cluster);
     let acked = match seed % 3 {
         0 => world.run(run_scenario(run, lifecycle::Expiry::default(), rounds)),
         1 => world.run(run_scenario(run, tiers::Tiering::default(), rounds)),
@@ -141,12 +154,16 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
 }
 
 async fn run_scenario(run: Rc<Run>, scenario: impl Scenario, rounds: u64) -> u64 {
-    let (cluster, scenario) = (&run.cluster, Rc::new(scenario));
     for drive in 1..=3 {
-        cluster.start(drive).await;
+        run.cluster.start(drive).await;
     }
-    let tasks = Rc::new(());
-    for key in (0..KEYS).map(Some).chain([None]) {
+    run_under_faults(run, Rc::new(scenario), rounds).await
+}
+
+/// Runs a scenario in a cluster that has been started. Returns the number of acknowledged writes.
+async fn run_under_faults<S: Scenario>(run: Rc<Run>, scenario: Rc<S>, rounds: u64) -> u64 {
+    let (cluster, tasks) = (&run.cluster, Rc::new(()));
+    for key in (0..S::CLIENTS).map(Some).chain([None]) {
         let (run, scenario, running) = (run.clone(), scenario.clone(), tasks.clone());
         cluster.world.spawn(async move {
             while !run.is_over.get() {

@@ -41,14 +41,50 @@ impl KeyService for SlowKeys {
     }
 }
 
+/// Asserts that a row has the data key of its write, under a version from `retired_below` on.
+pub(super) fn check_seal(meta: &ObjectMeta, retired_below: u32) {
+    let version = u32::from_be_bytes(KeyEnvelope::key_id(&meta.seal).expect("it is encrypted").0);
+    assert!(version >= retired_below, "a row has the retired version {version}: {meta:?}");
+    let wrapped = KeyEnvelope::decode(&meta.seal).expect("it is valid").wrapped;
+    assert_eq!(wrapped[0], meta.etag.md5[0], "a row has the data key of another write: {meta:?}");
+}
+
 impl Rotation {
+    /// Returns the envelope of the write `number` under the active version.
+    pub(super) fn seal(&self, number: u8) -> Box<[u8]> {
+        envelope(self.active.get(), [number; WRAPPED_BYTES])
+    }
+
+    pub(super) fn retired_below(&self) -> u32 {
+        self.retired_below.get()
+    }
+
+    /// Rotates the key, and rewraps the rows in `places`. Returns whether the old versions are
+    /// retired.
+    pub(super) async fn rotate(self: &Rc<Self>, run: &Run, places: Vec<(PgId, BucketId)>) -> bool {
+        self.active.update(|version| version + 1);
+        let active = self.active.get();
+        let fence = KeyFence { epoch: active.into(), versions: (0..active).map(u32::to_be_bytes).collect() };
+        for router in (1..=run.cluster.count()).flat_map(|drive| run.cluster.routers(drive)) {
+            router.engine().rewrapping().set_key_fence(fence.clone());
+        }
+        run.cluster.key_fence.replace(fence);
+        let this = self.clone();
+        let rewrap = async move |gateway: PgClient<SimEnv>| {
+            let keys = SlowKeys(this, gateway.env().clone());
+            for place in places {
+                rewrap_pg(&scan_of(&gateway, place), active.into(), &keys).await?;
+            }
+            Ok(())
+        };
+        run.on_any_drive(rewrap).await.map(|()| self.retired_below.set(active)).is_some()
+    }
+
     async fn check_key(&self, run: &Run, key: u8) {
         let retired_below = self.retired_below.get();
-        let Some(meta) = run.look_up(key).await else { return };
-        let version = u32::from_be_bytes(KeyEnvelope::key_id(&meta.seal).expect("it is encrypted").0);
-        assert!(version >= retired_below, "key {key} has the retired version {version}");
-        let wrapped = KeyEnvelope::decode(&meta.seal).expect("it is valid").wrapped;
-        assert_eq!(wrapped[0], meta.etag.md5[0], "key {key} has the data key of another write");
+        if let Some(meta) = run.look_up(key).await {
+            check_seal(&meta, retired_below);
+        }
     }
 }
 
@@ -56,7 +92,7 @@ impl Scenario for Rotation {
     async fn write(self: &Rc<Self>, run: &Run, key: u8) {
         self.last_write.update(|number| number.wrapping_add(1));
         let number = self.last_write.get();
-        let seal = envelope(self.active.get(), [number; WRAPPED_BYTES]);
+        let seal = self.seal(number);
         // The body arrives after the key was chosen.
         run.pause(2 * SECOND_NS).await;
         let put = PutObject {
@@ -75,18 +111,7 @@ impl Scenario for Rotation {
 
     async fn serve(self: &Rc<Self>, run: &Run) -> bool {
         run.pause(3 * SECOND_NS).await;
-        self.active.update(|version| version + 1);
-        let active = self.active.get();
-        let fence = KeyFence { epoch: active.into(), versions: (0..active).map(u32::to_be_bytes).collect() };
-        for router in (1..=3).flat_map(|drive| run.cluster.routers(drive)) {
-            router.engine().rewrapping().set_key_fence(fence.clone());
-        }
-        run.cluster.key_fence.replace(fence);
-        let this = self.clone();
-        let rewrap = async move |gateway: PgClient<SimEnv>| {
-            rewrap_pg(&scan(&gateway), active.into(), &SlowKeys(this, gateway.env().clone())).await
-        };
-        run.on_any_drive(rewrap).await.map(|_| self.retired_below.set(active)).is_some()
+        self.rotate(run, vec![(PG, BUCKET)]).await
     }
 
     async fn check(self: &Rc<Self>, run: &Run) {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stria_engine::{
-    calls::FoundBody,
     object::{StorageClass, Version},
     tier::{Frame, Segment, SegmentId, SegmentKey, TierPointer},
 };
@@ -16,6 +15,7 @@ use stria_services::{
 };
 
 use super::*;
+use crate::history::read_body;
 
 /// The remote of all tiers. It delays requests, fails them before or after their effect, goes down,
 /// and truncates segments that it has accepted.
@@ -45,6 +45,7 @@ impl SimRemote {
 pub(super) struct SimTierHost {
     pub(super) cluster: Rc<SimCluster>,
     pub(super) gateway: PgClient<SimEnv>,
+    pub(super) bucket_pgs: Vec<PgId>,
     pub(super) remote: Rc<SimRemote>,
     /// The number of bodies that the pass has read under a hold; `None` until one begins.
     pub(super) reads_under_hold: Rc<Cell<Option<usize>>>,
@@ -85,7 +86,7 @@ impl SimTierHost {
 
 impl Tiers for SimTierHost {
     fn bucket_pgs(&self) -> Vec<PgId> {
-        vec![PG]
+        self.bucket_pgs.clone()
     }
 
     fn has_kept_its_pgs(&self) -> bool {
@@ -171,11 +172,11 @@ impl TierHost<SimEnv> for SimTierHost {
     ) -> Result<SimReader, EngineError> {
         self.reads_under_hold.update(|count| count.map(|count| count + 1));
         assert!(self.reads_under_hold.get() <= Some(version.bodies().len()), "a pass continues under a hold");
-        let (found, _) = version.find_body(&self.gateway, index).await?;
-        if let FoundBody::Bytes(bytes) = found.body {
-            return Ok(SimReader { length: found.meta.size, unread: Ok(bytes) });
+        let (meta, local) = read_body(&self.gateway, version, index).await?;
+        if let Some(bytes) = local {
+            return Ok(SimReader { length: meta.size, unread: Ok(bytes) });
         }
-        let pointer = found.meta.pointer().expect("a body that is not inline is tiered");
+        let pointer = meta.pointer().expect("a body that is not local is tiered");
         let unread = match self.request(|_| ()).await {
             Ok(()) => self.remote.content_of(pointer).ok_or(EngineError::TierCorrupt),
             Err(_) => Err(EngineError::TierUnavailable),

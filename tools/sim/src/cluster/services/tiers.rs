@@ -154,7 +154,7 @@ struct KeyHistory {
 
 #[derive(Default)]
 pub(super) struct Tiering {
-    remote: Rc<SimRemote>,
+    pub(super) remote: Rc<SimRemote>,
     last_write: Cell<u64>,
     histories: RefCell<BTreeMap<u8, KeyHistory>>,
     /// The keys for which a restore has ever been requested.
@@ -258,8 +258,58 @@ impl Tiering {
         }
     }
 
+    /// Makes a pass on the primary of `pg`. Returns whether it has succeeded in time.
+    pub(super) async fn make_pass(
+        &self,
+        run: &Run,
+        (pg, bucket): (PgId, BucketId),
+        bucket_pgs: Vec<PgId>,
+    ) -> bool {
+        let cluster = &run.cluster;
+        let idle_primary = (1..=cluster.count()).find_map(|drive| {
+            let is_busy = self.passes.borrow().get(&drive).is_some_and(|pass| pass.strong_count() > 0);
+            let router = cluster.routers(drive).into_iter().find(|it| !is_busy && it.is_serving(pg))?;
+            Some((drive, router, cluster.gateways(drive).pop()?))
+        });
+        let Some((drive, router, gateway)) = idle_primary else { return false };
+        let host = SimTierHost {
+            cluster: cluster.clone(),
+            gateway,
+            bucket_pgs,
+            remote: self.remote.clone(),
+            reads_under_hold: Rc::default(),
+        };
+        let verifies_all = cluster.world.rng(|rng| rng.chance(1, 8));
+        let running = Rc::new(());
+        let pass = Rc::downgrade(&running);
+        self.passes.borrow_mut().insert(drive, pass.clone());
+        let has_succeeded = Rc::new(Cell::new(false));
+        let outcome = has_succeeded.clone();
+        router.env().clone().spawn(async move {
+            let failed_tiers = RefCell::default();
+            let rotation = ScrubRotation::new(4);
+            let context = PassContext {
+                gateway: &host.gateway,
+                router: &router,
+                throttle: Throttle::time_share(90),
+                failed_tiers: &failed_tiers,
+                rotation: &rotation,
+                verifies_all,
+                grace_ms: GRACE_MS,
+                day_ms: DAY_MS,
+            };
+            outcome.set(TierPass::new(context, &host, pg, bucket).run().await.error.is_none());
+            drop(running);
+        });
+        let until_ns = cluster.world.now_ns() + PASS_NS_MAX;
+        while pass.strong_count() > 0 && (run.is_over.get() || cluster.world.now_ns() < until_ns) {
+            sleep(cluster, SECOND_NS / 50).await;
+        }
+        has_succeeded.get()
+    }
+
     /// Waits until the passes that are running now have ended.
-    async fn wait_for_passes(&self, run: &Run) {
+    pub(super) async fn wait_for_passes(&self, run: &Run) {
         let passes = self.passes.borrow().clone();
         while passes.values().any(|pass| pass.strong_count() > 0) {
             sleep(&run.cluster, SECOND_NS / 50).await;
@@ -326,46 +376,7 @@ impl Scenario for Tiering {
     }
 
     async fn serve(self: &Rc<Self>, run: &Run) -> bool {
-        let cluster = &run.cluster;
-        let idle_primary = (1..=3).find_map(|drive| {
-            let is_busy = self.passes.borrow().get(&drive).is_some_and(|pass| pass.strong_count() > 0);
-            let router = cluster.routers(drive).into_iter().find(|it| !is_busy && it.is_serving(PG))?;
-            Some((drive, router, cluster.gateways(drive).pop()?))
-        });
-        let Some((drive, router, gateway)) = idle_primary else { return false };
-        let host = SimTierHost {
-            cluster: cluster.clone(),
-            gateway,
-            remote: self.remote.clone(),
-            reads_under_hold: Rc::default(),
-        };
-        let verifies_all = cluster.world.rng(|rng| rng.chance(1, 8));
-        let running = Rc::new(());
-        let pass = Rc::downgrade(&running);
-        self.passes.borrow_mut().insert(drive, pass.clone());
-        let has_succeeded = Rc::new(Cell::new(false));
-        let outcome = has_succeeded.clone();
-        router.env().clone().spawn(async move {
-            let failed_tiers = RefCell::default();
-            let rotation = ScrubRotation::new(4);
-            let context = PassContext {
-                gateway: &host.gateway,
-                router: &router,
-                throttle: Throttle::time_share(90),
-                failed_tiers: &failed_tiers,
-                rotation: &rotation,
-                verifies_all,
-                grace_ms: GRACE_MS,
-                day_ms: DAY_MS,
-            };
-            outcome.set(TierPass::new(context, &host, PG, BUCKET).run().await.error.is_none());
-            drop(running);
-        });
-        let until_ns = cluster.world.now_ns() + PASS_NS_MAX;
-        while pass.strong_count() > 0 && (run.is_over.get() || cluster.world.now_ns() < until_ns) {
-            sleep(cluster, SECOND_NS / 50).await;
-        }
-        has_succeeded.get()
+        self.make_pass(run, (PG, BUCKET), vec![PG]).await
     }
 
     async fn check(self: &Rc<Self>, run: &Run) {
