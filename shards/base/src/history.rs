@@ -42,7 +42,7 @@ pub struct UndeleteWindow {
     pub keep_ms: u64,
     /// The time from which all removals have been kept, in milliseconds since 1970.
     pub since_ms: u64,
-    /// The removals up to this time have been purged.
+    /// The removals up to this time have been purged. An eviction may put it into the future.
     pub purged_ms: u64,
     /// Whether a full store drops the oldest history, instead of refusing writes.
     pub evicts_when_full: bool,
@@ -205,7 +205,7 @@ mod tests {
         };
         assert_eq!([seeing(1, 0, 10), seeing(1, 10, 29), seeing(1, 10, 30)], [Some(10), None, Some(30)]);
         assert_eq!([seeing(2, 0, 39), seeing(2, 0, 40), seeing(2, 40, 50)], [None, Some(40), None]);
-        // This copy of the metadata has not heard of snapshot 51 yet.
+        // This copy of the metadata does not have snapshot 51 yet.
         assert_eq!([seeing(2, 40, 51), seeing(2, 51, 51)], [Some(51), None]);
     }
 }

@@ -80,6 +80,11 @@ impl SimMetadata {
         self.change(bucket, change).expect("the bucket exists");
     }
 
+    /// Releases the removals up to `until_ms` from the window of `bucket`.
+    pub fn purge(&self, bucket: BucketId, until_ms: u64) {
+        self.change(bucket, BucketHistoryChange::Purge(until_ms)).expect("the bucket exists");
+    }
+
     /// Begins a snapshot of `bucket`, or of all if that is the reserved one. Returns `None` if
     /// another one is pending.
     #[must_use]

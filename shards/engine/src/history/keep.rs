@@ -204,18 +204,20 @@ impl<E: Env> History<'_, E> {
         assert!(self.engine.is_newest(locator.pg, &old_key, Some(row)), "a plan outlives a wait");
         let needed =
             if matches!(body, Some(NewBody::Inline { .. })) { SpaceLevel::All } else { SpaceLevel::Rows };
+        let hlc = store.next_hlc();
+        let time_ms = self.engine.modified_ms(hlc);
         if self.lacks_space(locator.pg, needed) {
+            // A window that evicts is purged ahead of time, so that it never hides a gap.
             let window = self.engine.0.bucket_states.borrow().history.window(locator.bucket);
-            return match seen_by.is_none() && window.is_some_and(|it| it.evicts_when_full) {
+            return match seen_by.is_none() && window.is_some_and(|it| time_ms <= it.purged_ms) {
                 true => Ok(None),
                 false => Err(EngineError::NoSpaceForHistory { snapshot: *seen_by }),
             };
         }
-        let hlc = store.next_hlc();
         let removal = Removal {
             died: if seen_by.is_some() { plan.cut } else { SnapshotId::NONE },
             hlc,
-            time_ms: self.engine.modified_ms(hlc),
+            time_ms,
             is_lost: body.is_none(),
         };
         let lifetime = Lifetime { removal: Some(removal), ..row.meta.lifetime() };

@@ -89,7 +89,7 @@ impl VisibleRow {
     }
 
     /// Orders colliding rows. The one that was removed first had not replaced the others yet. Of
-    /// two sightings of one row, the later one has its present key.
+    /// two reads of one row, the later one has its present key.
     fn precedence(&self) -> (Hlc, Reverse<&[u8]>) {
         (self.removal.map_or(Hlc(u64::MAX), |it| it.hlc), Reverse(&self.row_key))
     }

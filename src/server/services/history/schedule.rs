@@ -1,4 +1,4 @@
-//! The job that takes scheduled snapshots, and shortens the windows that give way on a full store.
+//! The job that takes scheduled snapshots, and evicts from windows on a full store.
 //!
 //! A shard does both for the buckets whose first PG it serves. A snapshot is named after the start
 //! of its period, so two shards cannot both take it during a failover.
@@ -31,7 +31,7 @@ enum Pressure {
     None,
     /// The older half of each window is evicted.
     NearFull,
-    /// Removals may go unrecorded, so each window begins anew.
+    /// Each window is evicted until after the next eviction, so that removals need no space.
     Full,
 }
 
@@ -85,8 +85,8 @@ impl ScheduleJob {
 
     fn is_eviction_due(&self, metadata: &Snapshot, now_ms: u64) -> bool {
         metadata.buckets_with(BucketProperty::EvictableHistory, "").next().is_some()
-            && !self.evicted_ms.contains(&now_ms)
-            && (self.last_pressure == Pressure::Full || self.pressure(metadata) > Pressure::None)
+            && self.pressure(metadata)
+                > if self.evicted_ms.contains(&now_ms) { self.last_pressure } else { Pressure::None }
     }
 
     fn pressure(&self, metadata: &Snapshot) -> Pressure {
@@ -144,13 +144,22 @@ impl ScheduleJob {
 
     async fn evict(&mut self, metadata: &Snapshot, now_ms: u64) -> Result<(), JobError> {
         let pressure = self.pressure(metadata);
-        let was_full = pressure.max(self.last_pressure) == Pressure::Full;
         self.evicted_ms = now_ms..now_ms + EVICTION_INTERVAL_MS;
-        for bucket in self.own_buckets(metadata, BucketProperty::EvictableHistory) {
-            let Some(start_ms) = bucket.history().window.map(|window| window.start_ms(now_ms)) else {
+        // Other shards may not know that this one is full.
+        let buckets = match self.state.router.engine().store().space_level() {
+            SpaceLevel::All => self.own_buckets(metadata, BucketProperty::EvictableHistory),
+            _ => metadata.buckets_with(BucketProperty::EvictableHistory, "").collect(),
+        };
+        for bucket in buckets {
+            let start_ms = bucket.history().window.map(|window| window.start_ms(now_ms));
+            let Some(start_ms) = start_ms.filter(|start_ms| *start_ms < now_ms + 2 * EVICTION_INTERVAL_MS)
+            else {
                 continue;
             };
-            let until_ms = if was_full { now_ms } else { start_ms.midpoint(now_ms) };
+            let until_ms = match pressure {
+                Pressure::Full => now_ms + 3 * EVICTION_INTERVAL_MS,
+                _ => start_ms.midpoint(now_ms),
+            };
             let purge = HistoryChange::of_bucket(bucket, BucketHistoryChange::Purge(until_ms));
             // A refusal means that the bucket is gone.
             let _ = propose(&self.state, purge).await.map_err(|error| error.message().to_owned())?;

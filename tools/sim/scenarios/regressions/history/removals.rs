@@ -57,6 +57,9 @@ fn a_full_volume_refuses_only_the_deletions_whose_history_is_needed() {
         }
         assert_eq!(refusal_of(bucket, "empty").await, Some(id));
         assert_eq!(refusal_of(&keeping, "new").await, None);
+        assert_eq!(refusal_of(&evicting, "new").await, None, "its window still promises to keep it");
+        evicting.metadata.purge(evicting.id, store.wall_ms() + 30_000);
+        evicting.deliver_metadata();
         assert_eq!(refusal_of(&evicting, "old").await, Some(of_evicting), "no snapshot is evicted");
         bucket.delete("new").await?;
         evicting.delete("new").await?;
