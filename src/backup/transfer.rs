@@ -116,7 +116,7 @@ impl Transfer {
         self.show();
     }
 
-    /// Takes back the count of objects that have been dropped.
+    /// Subtracts the objects that have been dropped.
     pub fn discount(&self, dropped: Totals) {
         self.objects.fetch_sub(dropped.objects, Relaxed);
         self.bytes.fetch_sub(dropped.bytes, Relaxed);

@@ -18,6 +18,9 @@ use crate::{
 /// The action that allows adding a version with an id and a date of the caller's choice.
 /// A statement with `NotAction` never allows it.
 pub const IMPORT_OBJECT: &str = "stria:ImportObject";
+/// The action that allows changing a bucket's undelete window and schedule, deleting its snapshots,
+/// and purging its history. A statement with `NotAction` never allows it.
+pub const MANAGE_HISTORY: &str = "stria:ManageHistory";
 /// The resource that MinIO's own policies give in statements about admin actions.
 const ADMIN_RESOURCE: &str = "arn:aws:s3:::*";
 const S3_ARN: &str = "arn:aws:s3:";
@@ -117,7 +120,9 @@ impl Statement {
     fn covers_call(&self, call: &Call<'_>, action: &str) -> bool {
         let OtherServices { actions, resources } = &self.other_services;
         let context = call.context;
-        let is_unintended = self.allows && actions.inverted && action.eq_ignore_ascii_case(IMPORT_OBJECT);
+        let must_be_named =
+            || [IMPORT_OBJECT, MANAGE_HISTORY].iter().any(|it| action.eq_ignore_ascii_case(it));
+        let is_unintended = self.allows && actions.inverted && must_be_named();
         if is_unintended || !actions.covers(action, context) {
             return false;
         }

@@ -33,7 +33,7 @@ pub use self::{
     binding::{PrincipalIds, join_bindings, mark_as_minio, split_bindings},
     bucket_range::BucketRange,
     budget::{Budget, STEPS_MAX},
-    call::IMPORT_OBJECT,
+    call::{IMPORT_OBJECT, MANAGE_HISTORY},
     condition::Network,
     context::{Context, ServiceContext},
     document::statement_ranges,

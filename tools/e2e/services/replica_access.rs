@@ -19,6 +19,7 @@ use stria_migrate::import::{MANIFEST_LENGTH, MANIFEST_SHA256};
 use stria_s3::checksum::{Algorithm, Hasher};
 
 use super::replication::{MARKERS, rule};
+use crate::ops::undo::{counts, mark_time};
 
 const HOLD: &str = "x-amz-object-lock-legal-hold";
 const MODE: &str = "x-amz-object-lock-mode";
@@ -395,6 +396,24 @@ fn a_bucket_admits_replicas_only_by_naming_the_action_and_the_sender() {
         "s3:PutObjectRetention",
     );
     subject.assert_denied(import(present(), &json!({})), "Only the account that owns");
+}
+
+#[test]
+fn undo_trusts_neither_the_date_nor_the_etag_of_a_replica() {
+    let subject = Subject::start();
+    let store = &subject.store;
+    let forge = || subject.send(new_replica(&version(present(), Lock::default()))).expect(200);
+    forge();
+    store.run("snapshot create docs one");
+    forge();
+    assert_eq!(counts(&store.json("undo docs --snapshot one")), [1, 0, 0]);
+
+    store.run("history window docs 1d");
+    store.ok(put("/docs/k", "genuine"));
+    let time = mark_time();
+    forge();
+    assert_eq!(counts(&store.json(&format!("undo docs --to {time}"))), [1, 0, 0]);
+    store.ok(get("/docs/k")).expect_body(b"genuine");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! server's own user or as the superuser. No address is trusted, because a proxy or a port forward
 //! can give one to any client. A local client that signs a request gives up that trust.
 
+pub use stria_iam::MANAGE_HISTORY;
 use stria_s3::Op;
 
 use self::Access::*;
@@ -21,9 +22,6 @@ pub const MANAGE_REMOTE: &str = "stria:ManageRemote";
 pub const USE_REMOTE: &str = "stria:UseRemote";
 /// The action that allows taking a snapshot of a bucket.
 pub const CREATE_SNAPSHOT: &str = "stria:CreateSnapshot";
-/// The action that allows changing a bucket's undelete window and schedule, deleting its snapshots,
-/// and purging its history.
-pub const MANAGE_HISTORY: &str = "stria:ManageHistory";
 
 /// The permission that a route needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -33,7 +33,7 @@ pub enum BucketProperty {
     HistoryAndId(BucketId),
     /// A snapshot of the bucket is being created.
     PendingSnapshot,
-    /// The bucket has an undelete window that gives way when the store is full.
+    /// The bucket has an undelete window that is evicted when the store is full.
     EvictableHistory,
 }
 

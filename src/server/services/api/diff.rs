@@ -102,6 +102,15 @@ async fn next_keys(request: &Request<'_>) -> Result<(Vec<(String, KeyState)>, bo
         after: after.map(|after| ListMarker::key(after.as_bytes())),
         ..ListQuery::new(ListKind::Versions, PAGE_ENTRIES)
     };
+    let start_ms = request.bucket()?.history().window.map(|window| window.start_ms(request.state.now_ms()));
+    // The sender of a replica chooses its date. That counts only for a version that still exists,
+    // and only where no window tells what the bucket really had.
+    let is_backdated = |version: &ListedVersion| match request.as_of {
+        Some(AsOf::Time(time_ms)) if version.stored_ms > time_ms => {
+            version.is_removed || start_ms.is_some_and(|start_ms| start_ms <= time_ms)
+        }
+        _ => false,
+    };
     let mut keys: Vec<(String, KeyState)> = Vec::new();
     loop {
         let listing = Listing::fetch(request, request.bucket()?, query.clone()).await?;
@@ -110,7 +119,8 @@ async fn next_keys(request: &Request<'_>) -> Result<(Vec<(String, KeyState)>, bo
             if keys.last().is_none_or(|(last, _)| *last != key) {
                 keys.push((key.into_owned(), KeyState::default()));
             }
-            if let Some(((_, state), version)) = keys.last_mut().zip(ListedVersion::of(entry)) {
+            let version = ListedVersion::of(entry).filter(|version| !is_backdated(version));
+            if let Some(((_, state), version)) = keys.last_mut().zip(version) {
                 state.add(version);
             }
         }

@@ -18,14 +18,14 @@ use stria_gateway::{
         self, Target,
         bucket_replication::{NewVersion, Sender},
         request::{Request, requested_version},
-        required_access::READ,
+        required_access::{self, READ, READ_TAGS},
     },
     conn::failure::Failure,
     context::kms::Kms,
     handlers::object::restore_object::check_readable,
 };
 use stria_meta::Bucket;
-use stria_s3::ErrorCode;
+use stria_s3::{ErrorCode, Op, S3Error};
 use stria_sse::{KeyEnvelope, KeyId, Method};
 
 use super::{backup::reserve_memory, has_flag, restore_into::adopt, undo::Rollback};
@@ -45,7 +45,14 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
     let old =
         OpenVersion::find_as_of(state, &request.locator_of(source, key), version, rollback.as_of).await?;
     auth::check(past, source, READ, &Target { object: Some(&old.meta), ..target })?;
-    let current = current_object(request, &locator).await?;
+    if !rollback.is_in_place {
+        check_may_copy(past, &rollback, &Target { object: Some(&old.meta), ..target })?;
+    }
+    // The sender of a replica chooses its ETag, which therefore proves nothing about its bytes.
+    let is_trusted = |current: &ObjectMeta| {
+        *current == old.meta || current.replication.as_ref().is_none_or(|it| it.arrival.is_none())
+    };
+    let current = current_object(request, &locator).await?.filter(is_trusted);
 
     let buckets = (source.bucket_id(), bucket);
     let mut meta = adopt(state, buckets, ObjectMeta { lock: Lock::default(), ..old.meta.clone() }).await?;
@@ -54,13 +61,15 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
     if meta.storage_class.is_archive() || old.bodies().iter().any(|body| body.tier.is_some()) {
         meta.storage_class = StorageClass::default();
     }
-    let keeps_acl =
-        !rollback.guards_access || current.as_ref().is_some_and(|current| current.acl == meta.acl);
-    let has_withheld_grants = !keeps_acl && withhold_grants(&mut meta, bucket, rollback.is_in_place);
     let default = Kms(state).default_of(bucket).filter(|_| meta.seal.is_empty());
     let mode = CommitMode::NewObject(WriteCondition::Always);
     let writer = ObjectWriter::new(state, (bucket, &locator), mode, default).await?;
     let method = method_of(&meta).or(writer.method().cloned());
+    let is_current =
+        |meta: &ObjectMeta| current.as_ref().is_some_and(|it| is_same(it, meta, method.as_ref()));
+    let has_withheld_grants = rollback.guards_access
+        && !is_current(&meta)
+        && withhold_grants(&mut meta, bucket, rollback.is_in_place);
     let copy = NewVersion { meta: &meta, encryption: method.as_ref(), retention: None };
     Sender::of_request(request, bucket, key)?.check_new_object(copy)?;
     let is_public = auth::object_acl(&meta).is_some_and(|acl| acl.is_public());
@@ -68,7 +77,7 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
         return Err(ErrorCode::AccessDenied.into());
     }
 
-    let is_changed = current.is_none_or(|current| !is_same(&current, &meta, method.as_ref()));
+    let is_changed = !is_current(&meta);
     if is_changed {
         check_readable(if rollback.uses_history { past } else { request }, &old.meta)?;
     }
@@ -84,6 +93,18 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
         }
     }
     Ok(Reversion { is_changed, has_withheld_grants })
+}
+
+/// Checks that the caller may read the attributes that a copy into another bucket gets.
+fn check_may_copy(past: &Request<'_>, rollback: &Rollback, old: &Target<'_>) -> Result<(), S3Error> {
+    let source = past.bucket()?;
+    if old.object.is_some_and(|meta| !meta.tags.is_empty()) {
+        auth::check(past, source, READ_TAGS, old)?;
+    }
+    if !rollback.guards_access && old.object.is_some_and(|meta| !meta.acl.is_empty()) {
+        auth::check(past, source, required_access::of(Op::GetObjectAcl), old)?;
+    }
+    auth::check_owner_and_payer(past, source, "x-amz-expected-bucket-owner")
 }
 
 async fn current_object(

@@ -1,12 +1,12 @@
 //! `GET undo/BUCKET`: plans the rollback of a bucket, which `stria undo` and the console carry out.
 //!
 //! The state of a key at a time is its newest version that had been written and not yet removed by
-//! then. For a replica or an import, the sender's date counts, so that migrated history can be
-//! rolled back too. In three cases the state may not be the one that the operator means, and the
-//! step has a doubt:
+//! then. For a replica or an import, the sender's date counts outside of an undelete window, so
+//! that migrated history can be rolled back too. In three cases the state may not be the one that
+//! the operator means, and the step has a doubt:
 //!
-//! - The version arrived after that time. Nothing tells migrated history from a wrong migration or
-//!   a forged date.
+//! - The version arrived after that time, which no undelete window covers. Nothing tells migrated
+//!   history from a wrong migration or a forged date.
 //! - A `null` version was written after that time, which no undelete window covers. It has replaced
 //!   the previous one, if there was one, without a trace. The key may thus have existed, and stays.
 //! - A damaged snapshot lacks the key, which stays for the same reason.
@@ -61,6 +61,10 @@ impl Rollback {
     /// Parses the parameters, and checks that the buckets allow the rollback.
     pub(super) fn of(request: &Request<'_>) -> Result<Self, S3Error> {
         let bucket = request.bucket()?;
+        // Even the refusals below tell something about the history.
+        if parameter(request, "to")?.or(parameter(request, "snapshot")?).is_some() {
+            auth::check(request, bucket, required_access::LIST_HISTORY, &Target::BUCKET)?;
+        }
         let (as_of, coverage) = past_state(request, bucket)?;
         let into = parameter(request, "into")?.filter(|name| *name != bucket.name);
         let destination = into.as_ref().map_or(Ok(bucket.clone()), |name| request.bucket_named(name))?;
@@ -173,8 +177,6 @@ pub(super) async fn plan(request: &Request<'_>) -> Result<UndoPlan, Failure> {
     if rollback.as_of.is_none() {
         return Err(S3Error::argument("The time must be in seconds since 1970.", "to", b"").into());
     }
-    let past = &Request { as_of: rollback.as_of, ..*request };
-    auth::check(past, bucket, required_access::LIST_VERSIONS, &Target::BUCKET)?;
     if rollback.guards_access && do_tags_grant_access(request, &rollback.destination) {
         return Err(wider_access("Policies depend on the tags of objects, which may have changed").into());
     }

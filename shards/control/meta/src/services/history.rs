@@ -584,7 +584,7 @@ pub(crate) fn mark_snapshots_damaged(state: &mut Snapshot) {
 }
 
 /// Returns `state` as a backup must have it. A backup holds no history, so the snapshots are gone
-/// and the windows begin anew.
+/// and the windows restart.
 pub(super) fn without_history(state: &Snapshot) -> Snapshot {
     let mut next = state.clone();
     for bucket in state.buckets.values().filter(|bucket| bucket.services.history.is_some()) {
