@@ -208,6 +208,16 @@ groups:
         annotations:
           summary: "A cold tier has lost segments, and their objects are unreadable"
           runbook: docs/how-to/runbook.md#striatiersegmentmissing
+      - alert: StriaSnapshotsStalled
+        expr: |
+          max by (job, bucket) (stria_bucket_snapshot_interval_seconds)
+          unless max by (job, bucket) (
+            time() - stria_bucket_newest_snapshot_timestamp_seconds < stria_bucket_snapshot_interval_seconds)
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The schedule of {{ $labels.bucket }} has missed a snapshot"
+          runbook: docs/how-to/runbook.md#striasnapshotsstalled
       - alert: StriaQueueLag
         expr: max by (job, kind, bucket, remote) (stria_outbox_oldest_seconds) > 15 * 60
         for: 5m

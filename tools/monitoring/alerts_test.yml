@@ -76,3 +76,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="StriaCoresSaturated", instance="busy"}', value: 1 }
           - { labels: '{alertname="StriaDriveSlow", drive_id="1"}', value: 1 }
+
+  - name: snapshot schedules
+    interval: 1m
+    input_series:
+      # Snapshots that come five minutes late, that have stopped, that never began, and a manual one.
+      - { series: 'stria_bucket_snapshot_interval_seconds{job="stria", bucket="late"}', values: "3600x120" }
+      - { series: 'stria_bucket_snapshot_interval_seconds{job="stria", bucket="stopped"}', values: "3600x120" }
+      - { series: 'stria_bucket_snapshot_interval_seconds{job="stria", bucket="never"}', values: "3600x120" }
+      - { series: 'stria_bucket_newest_snapshot_timestamp_seconds{job="stria", bucket="late"}', values: "0x64 3900x55" }
+      - { series: 'stria_bucket_newest_snapshot_timestamp_seconds{job="stria", bucket="stopped"}', values: "0x120" }
+      - { series: 'stria_bucket_newest_snapshot_timestamp_seconds{job="stria", bucket="manual"}', values: "0x120" }
+    promql_expr_test:
+      - expr: count by (alertname, bucket) (count_over_time(ALERTS{alertstate="firing"}[2h]))
+        eval_time: 2h
+        exp_samples:
+          - { labels: '{alertname="StriaSnapshotsStalled", bucket="never"}', value: 1 }
+          - { labels: '{alertname="StriaSnapshotsStalled", bucket="stopped"}', value: 1 }

@@ -41,7 +41,7 @@ STRIA = os.path.abspath(sys.argv[1])
 KEY, SECRET = "monitoring-root", "monitoring-secret"
 PROMETHEUS = "127.0.62.250:19690"
 # These faults cannot be caused reliably on a shared machine. alerts_test.yml covers them.
-ONLY_IN_UNIT_TESTS = {"StriaCoresSaturated", "StriaDriveSlow", "StriaDriveUnreachable"}
+ONLY_IN_UNIT_TESTS = {"StriaCoresSaturated", "StriaDriveSlow", "StriaDriveUnreachable", "StriaSnapshotsStalled"}
 TIMEOUT_S = 240
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 HOSTS = itertools.count(1)
