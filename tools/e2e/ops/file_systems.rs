@@ -4,7 +4,7 @@ use std::{fs::File, io::Write, path::PathBuf, process::Command};
 
 use stria_harness::{
     drives::DriveServer,
-    server::{Server, admin, refused_with},
+    server::{Server, Topology, admin, refused_with},
     *,
 };
 use tempfile::TempDir;
@@ -103,6 +103,33 @@ fn btrfs_with_a_snapshot_is_full_and_recovers_without_a_restart() {
 fn xfs_with_a_reflinked_copy_is_full_and_recovers_without_a_restart() {
     let mounted = Mounted::of_image("mkfs.xfs");
     check_full_with_snapshot(&mounted, "cp -r --reflink mount/live mount/snapshot", "rm -r mount/snapshot");
+}
+
+#[test]
+#[ignore = "needs loop devices (root) and xfsprogs"]
+fn full_store_keeps_its_history_until_the_operator_purges_or_evicts_it() {
+    for topology in [Topology::Drive, Topology::Drives] {
+        let mounted =
+            Mounted::new("truncate -s 700M image && mkfs.xfs -q image && mount -o loop image mount");
+        let server = Server::start_in(topology, &mounted.path("data"), &["--create-bucket=cow", "--cores=1"]);
+        let run = |line: &str| must(server.setup().run(&Vec::from_iter(line.split(' '))));
+        let overwrite =
+            || put("/cow/0", vec![9; OBJECT_BYTES]).payload(Payload::Unsigned).send_to(server.ports.s3);
+        let fill =
+            || (0..600).map(|_| overwrite()).find(|it| it.status != 200).expect("the file system is small");
+        assert!(try_put(&server, 0));
+        run("snapshot create cow first");
+        run("history window cow 1d");
+        let refusal = fill().expect_error(507, "InsufficientStorage").text();
+        assert!(refusal.contains("stria history purge cow"), "{refusal}");
+
+        run("history purge cow --yes");
+        wait_for("an accepted PUT", || (overwrite().status == 200).then_some(()));
+        fill().expect(507);
+        run("history window cow 1d --when-full evict");
+        wait_for("an eviction", || (overwrite().status == 200).then_some(()));
+        get("/cow--first-s3alias/0").send_to(server.ports.s3).expect(200).expect_body(&vec![0; OBJECT_BYTES]);
+    }
 }
 
 #[test]

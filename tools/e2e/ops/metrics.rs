@@ -148,6 +148,47 @@ fn uploads_and_noncurrent_versions_are_shown_and_old_uploads_need_attention() {
 }
 
 #[test]
+fn history_is_shown_only_where_there_is_some() {
+    let store = store::Store::start(&[]);
+    let at = format!("--admin-listen {}", store.setup.admin);
+    for bucket in ["docs", "plain"] {
+        store.ok(put(&format!("/{bucket}"), ""));
+        store.ok(put(&format!("/{bucket}/a"), body(300, 1)));
+    }
+    assert!(!store.run(&format!("bucket list {at}")).contains("history"));
+    store.json("snapshot create docs first");
+    store.ok(delete("/docs/a"));
+    store.ok(delete("/plain/a"));
+
+    let listed = store.json(&format!("bucket list {at}"));
+    let page = admin(store.ports, "/metrics").expect(200).text();
+    for (name, value) in [("history_objects", 1), ("history_bytes", 300)] {
+        assert_eq!([&listed[0][name], &listed[1][name]], [value, 0], "{name} in {listed}");
+        assert_eq!(sum(&page, &format!("stria_bucket_{name}{{bucket=\"docs\"")), f64::from(value), "{name}");
+    }
+    assert_eq!(sum(&page, "stria_bucket_snapshots{bucket=\"docs\""), 1.0);
+    assert!(sum(&page, "stria_bucket_newest_snapshot_timestamp_seconds{bucket=\"docs\"") > 1e9);
+    let is_about_history = |line: &&str| line.contains("history") || line.contains("snapshot");
+    assert!(!page.lines().filter(is_about_history).any(|line| line.contains("\"plain\"")), "{page}");
+    assert!(store.run(&format!("status {at}")).contains("objects in history: 1, 300 B\n"));
+}
+
+#[test]
+fn offline_tools_know_history_rows() {
+    let mut store = store::Store::start_in(Topology::Drive, &[]);
+    store.ok(put("/docs", ""));
+    store.upload_in_parts(post("/docs/a?uploads", ""));
+    store.json("snapshot create docs first");
+    store.ok(delete("/docs/a"));
+    store.stop();
+    let data = store.folder.path().join("data").display().to_string();
+    let checked = store.run(&format!("fsck {data}"));
+    assert!(checked.contains("history         1 object\n"), "{checked}");
+    let rows = store.run(&format!("tools inspect {data} key docs/a"));
+    assert!(rows.contains("docs/a history of the object") && rows.contains("docs: part 1 of"), "{rows}");
+}
+
+#[test]
 fn bucket_usage_is_current_after_changes_and_restarts() {
     let folder = tempfile::tempdir().expect("a directory");
     let used = |server: &Server, bucket: &str| {

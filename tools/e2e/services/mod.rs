@@ -25,4 +25,6 @@ mod replication_memory;
 mod reports;
 mod site_isolation;
 mod sites;
+mod snapshot_commands;
+mod snapshots;
 mod tier;

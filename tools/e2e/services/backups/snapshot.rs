@@ -30,7 +30,8 @@ fn back_up_around(port: u16, arguments: &str, meanwhile: impl FnOnce(&str)) -> s
     backup.wait_with_output()
 }
 
-/// In each step, creates a key, records the step in another one, and deletes a key of two steps ago.
+/// In each step, creates a key, records the step in another one, and deletes a key of two steps
+/// ago.
 fn write_steps(store: &Store, acknowledged: &AtomicU64, stops: &AtomicBool) {
     for step in (1..900_u64).take_while(|_| !stops.load(SeqCst)) {
         store.ok(put(&format!("/steps/{step:03}"), step.to_string()));
