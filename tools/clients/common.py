@@ -3,6 +3,7 @@
 import hashlib
 import os
 import random
+import subprocess
 import sys
 
 ENDPOINT = os.environ["STRIA_ENDPOINT"]
@@ -45,6 +46,19 @@ def check(what, found, expected):
 def check_bytes(what, found, expected):
     check(f"{what} (length)", len(found), len(expected))
     check(f"{what} (sha256)", sha256(found), sha256(expected))
+
+
+def run(*words, **variables):
+    """Returns the output of a command that has these further environment variables. Ends the program if it fails."""
+    ended = subprocess.run(words, env=os.environ | variables, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    if ended.returncode != 0:
+        sys.exit(f"FAILED {' '.join(map(str, words))}: status {ended.returncode}\n{ended.stdout}{ended.stderr}")
+    return ended.stdout
+
+
+def stria(*words):
+    """Runs the `stria` command against the server. Only clients that are marked `runs_stria` can."""
+    return run(os.environ["STRIA_CLIENTS_BINARY"], *words, AWS_ENDPOINT_URL=ENDPOINT)
 
 
 def _short(value):

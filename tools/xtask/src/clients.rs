@@ -32,11 +32,13 @@ struct Client {
     in_ci: bool,
     /// Flags that would disturb other clients. A client that has any gets a server of its own.
     server_flags: &'static [&'static str],
+    /// Whether the program runs the `stria` command, whose path it gets in `STRIA_CLIENTS_BINARY`.
+    runs_stria: bool,
 }
 
 impl Client {
     const fn own(name: &'static str, program: Program) -> Self {
-        Self { name, program, source: Source::Program, in_ci: false, server_flags: &[] }
+        Self { name, program, source: Source::Program, in_ci: false, server_flags: &[], runs_stria: false }
     }
 
     const fn python(name: &'static str, file: &'static str) -> Self {
@@ -71,6 +73,11 @@ impl Client {
 
     const fn with_server_flags(mut self, flags: &'static [&'static str]) -> Self {
         self.server_flags = flags;
+        self
+    }
+
+    const fn runs_stria(mut self) -> Self {
+        self.runs_stria = true;
         self
     }
 
@@ -119,6 +126,13 @@ const CLIENTS: &[Client] = &[
     Client::python("registry", "registry.py").from(Source::GoTool("registry")),
     Client::shell("s3fs-fuse", "s3fs_fuse.sh").from(Source::Debian("s3fs", "s3fs")),
     Client::shell("aws-cli-v2", "aws_cli.sh").from(Source::Debian("awscli", "aws")),
+    Client::python("undelete", "undelete.py")
+        .with_server_flags(&["--default-undelete-window=1d"])
+        .runs_stria()
+        .in_ci(),
+    Client::data("snapshots", "snapshots.py")
+        .from(Source::All(&[Source::GoTool("restic"), Source::Debian("rclone", "rclone")]))
+        .runs_stria(),
     Client::proxy("nginx"),
     Client::proxy("haproxy"),
     Client::proxy("caddy"),
@@ -242,7 +256,7 @@ fn run_clients(options: &Options) -> Result<bool, String> {
     for client in wanted {
         println!("== {}", client.name);
         rows.push(match client.server_flags {
-            [] => run_one(client, &places, &server, options.quick),
+            [] => run_one(client, &places, &server, options)?,
             _ => run_with_own_server(client, &places, options)?,
         });
     }
@@ -286,24 +300,33 @@ fn run_with_own_server(client: &'static Client, places: &Places, options: &Optio
     let program = Command::new(server_binary(options)?);
     let started = Server::start(&program, &places.folder.join(client.name), false, client.server_flags);
     let server = started.map_err(|error| error.to_string())?;
-    let row = run_one(client, places, &server, options.quick);
-    server.stop().map(|()| row)
+    let row = run_one(client, places, &server, options);
+    server.stop().and(row)
 }
 
-fn run_one(client: &'static Client, places: &Places, server: &Server, quick: bool) -> Row {
+fn run_one(
+    client: &'static Client,
+    places: &Places,
+    server: &Server,
+    options: &Options,
+) -> Result<Row, String> {
     let mut row = Row { client, version: "-".into(), what: "-".into(), seconds: 0, verdict: Verdict::Failed };
     let mut program = match places.start_of(&client.program, &client.source) {
         Ok(program) => program,
         Err(why) => {
             stria_harness::skip::report(&format!("client {}", client.name), why);
             row.verdict = Verdict::NotAvailable(why);
-            return row;
+            return Ok(row);
         }
     };
     let scratch = server.folder.join("scratch");
     let _ = std::fs::create_dir_all(&scratch);
     server.environment(&mut program);
-    program.env("STRIA_CLIENTS_DIR", &scratch).env("STRIA_CLIENTS_QUICK", if quick { "1" } else { "0" });
+    if client.runs_stria {
+        program.env("STRIA_CLIENTS_BINARY", server_binary(options)?);
+    }
+    let quick = if options.quick { "1" } else { "0" };
+    program.env("STRIA_CLIENTS_DIR", &scratch).env("STRIA_CLIENTS_QUICK", quick);
     program.env("STRIA_CLIENTS_NAME", client.name).stdout(Stdio::piped());
     // The time that a client takes does not include building it.
     let started = Instant::now();
@@ -329,7 +352,7 @@ fn run_one(client: &'static Client, places: &Places, server: &Server, quick: boo
             row.what = "see the output of the run".into();
         }
     }
-    row
+    Ok(row)
 }
 
 /// Starts a server with `command`. Returns whether it serves, prints `line` and shuts down

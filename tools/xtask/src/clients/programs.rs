@@ -62,6 +62,8 @@ pub enum Source {
     Conda,
     /// A Debian package, and the name of the binary in it.
     Debian(&'static str, &'static str),
+    /// The program uses several clients.
+    All(&'static [Source]),
 }
 
 /// The folder that keeps everything that was installed or built.
@@ -72,12 +74,7 @@ pub struct Places {
 impl Places {
     /// The command that starts the program of a client, or why there is none.
     pub fn start_of(&self, program: &Program, source: &Source) -> Result<Command, &'static str> {
-        match source {
-            Source::Program => {}
-            Source::GoTool(name) => self.go_tool(name)?,
-            Source::Conda => self.conda()?,
-            Source::Debian(package, binary) => debian(package, binary)?,
-        }
+        self.install(source)?;
         let scripts = top().join("tools/clients");
         let mut started = match program {
             Program::Python(environment, file, argument) => {
@@ -99,6 +96,16 @@ impl Places {
             .env("STRIA_CLIENTS_TOOLS", self.tools())
             .env("STRIA_CLIENTS_CONDA", self.folder.join("conda"));
         Ok(started)
+    }
+
+    fn install(&self, source: &Source) -> Result<(), &'static str> {
+        match source {
+            Source::Program => Ok(()),
+            Source::GoTool(name) => self.go_tool(name),
+            Source::Conda => self.conda(),
+            Source::Debian(package, binary) => debian(package, binary),
+            Source::All(sources) => sources.iter().try_for_each(|source| self.install(source)),
+        }
     }
 
     /// Installs the pinned conda-forge packages, unless that was done before.
