@@ -182,6 +182,10 @@ impl Subject {
             Step::Request(request) => self.client.send(request),
             Step::Wait(wait) => poll(&wait.wait, || Ok(self.is_over(wait, before)?.then_some(()))),
             Step::StartWith { start_with } => self.start(start_with),
+            Step::Repeat { repeat, steps } => (0..self.client.amount(repeat)?).try_for_each(|pass| {
+                self.client.set("{pass}", pass);
+                steps.iter().try_for_each(|step| self.run(step, before))
+            }),
             Step::Command { stria } => {
                 let words = Vec::from_iter(stria.iter().map(|word| self.client.expand(word)));
                 self.setup.run(&Vec::from_iter(words.iter().map(String::as_str))).map(drop)

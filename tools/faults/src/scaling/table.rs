@@ -48,6 +48,8 @@ pub struct Probe {
     pub name: String,
     /// The dimensions in which the probe can run; all if it is empty.
     pub only: Vec<String>,
+    /// The dimensions in which it cannot run.
+    pub except: Vec<String>,
     pub needs_drives: bool,
     /// Whether `--quick` leaves the probe out.
     pub is_slow: bool,
@@ -64,7 +66,7 @@ pub struct Probe {
 
 impl Probe {
     pub fn applies_to(&self, dimension: &Dimension, is_quick: bool) -> bool {
-        if self.is_slow && is_quick {
+        if (self.is_slow && is_quick) || self.except.contains(&dimension.name) {
             return false;
         }
         (self.only.is_empty() || self.only.contains(&dimension.name))
@@ -106,6 +108,11 @@ pub enum Step {
     /// Like [`Action::Start`], with further flags that last until the next stop.
     StartWith {
         start_with: Vec<String>,
+    },
+    /// Runs `steps` this often, with `{pass}` counting from 0. That variable keeps its last value.
+    Repeat {
+        repeat: Amount,
+        steps: Vec<Step>,
     },
     /// Runs the `stria` command with these arguments.
     Command {
@@ -175,7 +182,7 @@ impl Table {
     /// If the text is malformed, uses an undeclared name, or has a budget without a reason.
     pub fn parse(text: &str) -> io::Result<Self> {
         let table: Self = toml::from_str(text).map_err(io::Error::other)?;
-        let of_probes = table.probes.iter().flat_map(|probe| &probe.only);
+        let of_probes = table.probes.iter().flat_map(|probe| probe.only.iter().chain(&probe.except));
         for name in table.budgets.iter().flat_map(|budget| &budget.dimensions).chain(of_probes) {
             table.check_dimension(name)?;
         }
