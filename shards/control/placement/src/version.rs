@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::{ClusterMap, DriveId, DriveState, MapError};
 
 /// The protocol version of release 0.1.
-const VERSION_FIRST: u16 = 30;
+const VERSION_FIRST: u16 = 31;
 /// The version of a cluster that has drives but no record of its version.
 const VERSION_UNRECORDED: u16 = 25;
 /// The oldest cluster protocol version that this binary supports.

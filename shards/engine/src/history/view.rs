@@ -107,6 +107,8 @@ pub(crate) struct ViewScan<'a, E: Env> {
     pub(crate) end: Option<Position>,
     /// Whether only the newest version of each key is returned, even if that is a delete marker.
     pub(crate) is_newest_only: bool,
+    /// The number of rows that the rounds so far have examined.
+    pub(crate) examined_rows: usize,
     round_rows: usize,
     slice: TimeSlice,
 }
@@ -141,6 +143,7 @@ impl<'a, E: Env> History<'a, E> {
             next: Some(start),
             end: None,
             is_newest_only: false,
+            examined_rows: 0,
             round_rows: expected_rows.clamp(ROUND_ROWS_MIN, ROUND_ROWS_MAX),
             slice: TimeSlice::start(self.engine.env()),
         }
@@ -191,16 +194,9 @@ impl<E: Env> ViewScan<'_, E> {
         let (mut end, mut rows) = (self.end.clone(), Vec::new());
         for kind in KINDS {
             let (end, rows) = (&mut end, &mut rows);
-            self.read_kind(KindScan {
-                kind,
-                start: &start,
-                end,
-                rows,
-                examined: 0,
-                bytes: 0,
-                skip_to: Vec::new(),
-            })
-            .await?;
+            let scan =
+                KindScan { kind, start: &start, end, rows, examined: 0, bytes: 0, skip_to: Vec::new() };
+            self.examined_rows += self.read_kind(scan).await?;
         }
         self.engine.history().check_not_deleted(self.bucket, self.as_of)?;
         rows.retain(|row| row.position >= start && end.as_ref().is_none_or(|end| row.position < *end));
@@ -222,7 +218,8 @@ impl<E: Env> ViewScan<'_, E> {
         }
     }
 
-    async fn read_kind(&self, mut scan: KindScan<'_>) -> Result<(), EngineError> {
+    /// Returns the number of examined rows.
+    async fn read_kind(&self, mut scan: KindScan<'_>) -> Result<usize, EngineError> {
         let (store, prefix) = (&self.engine.0.store, keys::start(self.bucket, scan.kind, 0));
         let rank = if scan.kind.is_ordered_by_version() { scan.start.rank } else { 0 };
         let mut seek = Some(keys::listed(self.bucket, scan.kind, &scan.start.key, rank));
@@ -246,7 +243,7 @@ impl<E: Env> ViewScan<'_, E> {
             });
             read.await?;
         }
-        outcome
+        outcome.map(|()| scan.examined)
     }
 
     /// Adds a row to the round if it is visible. Returns `None` if it cannot be decoded.

@@ -91,11 +91,13 @@ pub async fn merge<F: Future<Output = Result<ListPage, EngineError>>>(
     };
     let mut batches = merger.first_batches();
     let mut entries_in_turn = 0;
+    let mut first_pause = None;
     loop {
         let indexes = Vec::from_iter(batches.iter().map(|(index, _)| *index));
         let pages = join_all(batches.into_iter().map(|(index, batch)| fetch(index, batch))).await;
         for (index, page) in indexes.into_iter().zip(pages) {
-            let page = page?;
+            let mut page = page?;
+            first_pause = first_pause.into_iter().chain(page.paused_at.take()).min();
             if page.is_truncated && page.entry_at(0).and(page.last()).is_none() {
                 return Err(EngineError::UnreadableRow);
             }
@@ -103,6 +105,9 @@ pub async fn merge<F: Future<Output = Result<ListPage, EngineError>>>(
             merger.sources[index].add(page);
         }
         if merger.advance() {
+            if let Some(marker) = first_pause {
+                merger.page.pause_at(marker);
+            }
             return Ok(merger.page);
         }
         batches = merger.next_batches();

@@ -7,6 +7,10 @@
 //! Invariant: a page is a prefix of the entries above the query's marker. Entries are ordered by
 //! key and then by *rank*, which is the id of an upload or the inverted id of a version, as in the
 //! row keys. A common prefix appears once, however many PGs have it.
+//!
+//! A past state may lack any number of rows between two entries. A PG therefore *pauses* its page
+//! after a bounded search, and a merge ends at the first pause of its sources. The gateway resumes
+//! there; see [`ListPage::take_pause`].
 
 mod merge;
 mod page;
@@ -41,7 +45,7 @@ pub enum ListKind {
 }
 
 /// The position after which a listing continues.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ListMarker {
     key: Box<[u8]>,
     rank: u128,

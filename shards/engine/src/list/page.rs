@@ -128,6 +128,9 @@ pub struct ListPage {
     last_at: usize,
     /// Whether more entries follow. A truncated page is never empty.
     pub is_truncated: bool,
+    /// The place up to which a page of a past state is complete, if its search has used up its
+    /// budget there. Such a page is not truncated, and may be empty.
+    pub(super) paused_at: Option<ListMarker>,
 }
 
 fn serialize_packed<S: Serializer>(packed: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -187,6 +190,26 @@ impl ListPage {
             self.count = count;
             self.is_truncated = true;
         }
+    }
+
+    /// Makes a paused page an ordinary one. If it is empty, returns the marker with which the
+    /// search must be repeated instead.
+    pub fn take_pause(&mut self) -> Option<ListMarker> {
+        let marker = self.paused_at.take()?;
+        self.is_truncated = !self.is_empty();
+        self.is_empty().then_some(marker)
+    }
+
+    /// Drops the entries above `marker`, and pauses there unless the page is truncated before it.
+    pub(super) fn pause_at(&mut self, marker: ListMarker) {
+        let count = self.entries().take_while(|entry| entry.position() <= (&marker.key, marker.rank)).count();
+        if count == 0 {
+            *self = Self::default();
+        } else if count == self.count && self.is_truncated {
+            return;
+        }
+        self.truncate(count);
+        (self.is_truncated, self.paused_at) = (false, Some(marker));
     }
 
     /// Appends the page that follows this one.

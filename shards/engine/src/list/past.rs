@@ -13,6 +13,11 @@ use crate::{
     object::VersionSelector,
 };
 
+/// A page of one PG pauses once it has examined this many rows for each entry that was asked for.
+const ROWS_PER_ENTRY_MAX: usize = 64;
+/// It may examine this many in addition, because each call has a cost of its own.
+const SPARE_ROWS: usize = 512;
+
 pub(super) async fn list_past<E: Env>(
     engine: &Engine<E>,
     List { bucket, pgs, query }: List,
@@ -56,6 +61,7 @@ async fn list_pg<E: Env>(
     let lists_objects = query.kind == ListKind::Objects;
     let mut scan = engine.history().scan(pg, bucket, as_of, start, query.entries_max.saturating_add(1));
     (scan.end, scan.is_newest_only) = (after_prefix(&query.prefix), lists_objects);
+    let rows_max = query.entries_max.saturating_mul(ROWS_PER_ENTRY_MAX).saturating_add(SPARE_ROWS);
     'rounds: while let Some(rows) = scan.next_round().await? {
         for row in rows.iter().filter(|row| !(lists_objects && row.head.is_delete_marker)) {
             let folder = query.common_prefix(&row.position.key);
@@ -76,6 +82,12 @@ async fn list_pg<E: Env>(
             page.push_row(query.kind, folder, None);
             let Some(next) = after_prefix(folder) else { break 'rounds };
             scan.skip_to(next);
+        }
+        if scan.examined_rows >= rows_max {
+            // No entry has the rank 0.
+            let before = |next: Position| ListMarker { key: next.key, rank: next.rank.saturating_sub(1) };
+            page.paused_at = scan.next.map(before);
+            break;
         }
     }
     // A page that begins in the middle of a key does not show whether it has newer versions.

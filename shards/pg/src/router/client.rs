@@ -6,6 +6,7 @@
 //! keeps serving when a drive stops.
 
 use std::{
+    borrow::Cow,
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     pin::pin,
@@ -262,11 +263,21 @@ impl<E: Env> PgClient<E> {
         Ok(results)
     }
 
-    /// Returns one page of a listing of PGs on any shards.
+    /// Returns one page of a listing of PGs on any shards. A truncated page of a past state may be
+    /// short, but it is not empty.
     ///
     /// # Errors
     /// The first error of any shard, as for [`Self::call`].
     pub async fn list(&self, list: &List) -> Result<ListPage, EngineError> {
+        let mut list = Cow::Borrowed(list);
+        loop {
+            let mut page = self.merge_sources(&list).await?;
+            let Some(marker) = page.take_pause() else { return Ok(page) };
+            list.to_mut().query.after = Some(marker);
+        }
+    }
+
+    async fn merge_sources(&self, list: &List) -> Result<ListPage, EngineError> {
         let deadline = self.env().now() + timeouts::PRIMARY_WAIT;
         let mut uses_relays = true;
         loop {

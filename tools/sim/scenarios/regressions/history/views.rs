@@ -1,6 +1,49 @@
 //! Reads of past states.
 
+use stria_engine::list::ListMarker;
+
 use super::*;
+
+#[test]
+fn a_listing_passes_the_keys_that_a_snapshot_lacks_in_bounded_calls() {
+    with_bucket(async |bucket| {
+        let pgs = [PG, PgId(1)];
+        let put = async |nth: usize, key: &str, mode| {
+            let locator = ObjectLocator { pg: pgs[nth], ..bucket.locate(key) };
+            SimObject::new(1, 0).put(&bucket.gateway, locator, mode).await
+        };
+        let old = [(0, "a/z"), (1, "b"), (0, "c"), (1, "d/a"), (0, "d/z"), (0, "f")];
+        for (nth, key) in old {
+            put(nth, key, Versioning::Off).await?;
+        }
+        let id = bucket.begin_snapshot();
+        take_cuts(&bucket.gateway, BUCKET, &pgs, id).await?;
+        for number in 0..1100 {
+            for folder in ["a", "d", "e"] {
+                put(0, &format!("{folder}/n{number}"), Versioning::Off).await?;
+            }
+            put(0, "c", Versioning::Enabled).await?;
+        }
+
+        let list = |kind, delimiter: &[u8]| {
+            let as_of = Some(AsOf::Snapshot(id));
+            let query = ListQuery { as_of, delimiter: delimiter.into(), ..ListQuery::new(kind, 2) };
+            List { bucket: BUCKET, pgs: pgs.into(), query }
+        };
+        let mut first = bucket.gateway.call(PG, list(ListKind::Objects, b"")).await?;
+        assert!(first.take_pause().is_some_and(|marker| marker < ListMarker::key(b"a/z")));
+        let keys = old.map(|(_, key)| key);
+        for kind in [ListKind::Objects, ListKind::Versions] {
+            for (delimiter, expected) in [(&b""[..], &keys[..]), (b"/", &["a/", "b", "c", "d/", "f"])] {
+                let pages = list_pages(&bucket.gateway, list(kind, delimiter)).await?;
+                let entries = pages.iter().flat_map(|page| page.entries());
+                let listed = Vec::from_iter(entries.map(|entry| String::from_utf8_lossy(entry.key)));
+                assert_eq!(listed, expected, "{kind:?}");
+            }
+        }
+        Ok(())
+    });
+}
 
 /// Snapshots divide the history rows of a key into groups, which a view of a time must all search.
 #[test]
