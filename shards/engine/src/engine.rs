@@ -11,7 +11,9 @@ use std::{
     sync::Arc,
 };
 
-use stria_base::{BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning};
+use stria_base::{
+    BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning, history::SnapshotId,
+};
 use stria_env::{
     Env,
     sync::{Notify, Semaphore},
@@ -85,6 +87,8 @@ pub(crate) struct Inner<E: Env> {
     /// Unset on a standalone server, and weak for the same reason.
     pub(crate) peer_replicas: OnceCell<Weak<dyn PeerReplicas>>,
     pub(crate) freezes: Freezes,
+    /// See [`crate::facets::History::greatest_cut`].
+    pub(crate) greatest_cut: Cell<SnapshotId>,
     pub(crate) outbox: Outbox,
     pub(crate) key_fence: RefCell<Rc<KeyFence>>,
     pub(crate) cold_reads: ColdReads,
@@ -137,6 +141,7 @@ impl<E: Env> Engine<E> {
             layout_observer: OnceCell::new(),
             peer_replicas: OnceCell::new(),
             freezes: Freezes::default(),
+            greatest_cut: Cell::default(),
             outbox: Outbox::default(),
             key_fence: RefCell::default(),
             cold_reads: ColdReads::default(),

@@ -120,7 +120,7 @@ impl<E: Env> History<'_, E> {
             return Err(EngineError::UnreadableRow);
         };
         let rules = &self.engine.0.bucket_states.borrow().history;
-        if rules.snapshot_seeing(bucket, born, removal.died).is_some() {
+        if rules.snapshot_seeing(bucket, born, self.note_cut(removal.died)).is_some() {
             return Ok(Some(Retention::Snapshot));
         }
         let expired_ms = expired_ms.min(rules.expired_ms(bucket, self.engine.0.store.wall_ms()));

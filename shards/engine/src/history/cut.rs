@@ -139,7 +139,19 @@ impl<E: Env> History<'_, E> {
         for key in cut_keys(bucket) {
             cut = cut.max(self.engine.0.store.newest(pg, &key, |row, _| decode_cut(row))?);
         }
-        Ok(cut)
+        Ok(self.note_cut(cut))
+    }
+
+    /// Returns the greatest cut that the writes and the history rows of this shard have shown. If
+    /// the metadata has been replaced by an older copy, it may lack that id for good.
+    #[must_use]
+    pub fn greatest_cut(self) -> SnapshotId {
+        self.engine.0.greatest_cut.get()
+    }
+
+    pub(super) fn note_cut(self, cut: SnapshotId) -> SnapshotId {
+        self.engine.0.greatest_cut.set(self.greatest_cut().max(cut));
+        cut
     }
 
     pub(crate) async fn take_cut(self, call: TakeCut) -> Result<Vec<FreezeToken>, EngineError> {

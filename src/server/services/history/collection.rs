@@ -5,14 +5,14 @@
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
-use stria_base::{BucketId, PgId, Throttle};
+use stria_base::{BucketId, PgId, Throttle, history::SnapshotId};
 use stria_drive::jobs::{Job, JobError, Priority, Schedule};
 use stria_engine::{EngineError, keys::RESERVED_BUCKET};
 use stria_gateway::context::ShardState;
-use stria_meta::{BucketProperty, Snapshot};
+use stria_meta::{BucketProperty, Snapshot, services::HistoryChange};
 use stria_services::{BucketScan, history::collect};
 
-use super::{POLL_INTERVAL_NS, minute_ms};
+use super::{POLL_INTERVAL_NS, minute_ms, propose};
 use crate::services::lifecycle::{is_deletion_paused, may_expire};
 
 /// A bucket is scanned at most this many times in the length of its window, and at least hourly.
@@ -51,6 +51,14 @@ impl CollectionJob {
     /// Creates the job for the shard that `state` belongs to.
     pub(in crate::services) fn new(state: Rc<ShardState>, throttle: Throttle) -> Self {
         Self { state, throttle, last_passes: BTreeMap::new(), generation: 0, idle_ms: 0..0 }
+    }
+
+    /// Returns a cut of this shard that its metadata lacks. Either that lags, or a disaster
+    /// recovery has lost the snapshot, whose rows would then stay forever.
+    fn unknown_cut(&self) -> Option<SnapshotId> {
+        let metadata = self.state.snapshot.borrow();
+        let cut = self.state.router.engine().history().greatest_cut();
+        (cut > metadata.history.last_id && metadata.cluster.hold.is_none()).then_some(cut)
     }
 
     fn may_visit(&self, pg: PgId) -> bool {
@@ -95,13 +103,16 @@ impl Job for CollectionJob {
 
     fn is_due(&self) -> bool {
         let generation = self.state.snapshot.borrow().history.generation;
-        generation > 0
-            && (generation != self.generation || !self.idle_ms.contains(&self.state.now_ms()))
-            && may_expire(&self.state)
+        let has_changed = || generation != self.generation || !self.idle_ms.contains(&self.state.now_ms());
+        (generation > 0 && has_changed() || self.unknown_cut().is_some()) && may_expire(&self.state)
     }
 
     /// Returns the first error. A pass that has failed is repeated within a minute.
     async fn run(&mut self) -> Result<(), JobError> {
+        if let Some(cut) = self.unknown_cut() {
+            let skipped = propose(&self.state, HistoryChange::SkipIds(cut)).await;
+            skipped.map_err(|error| error.message().to_owned())?.map_err(|error| error.to_string())?;
+        }
         let (metadata, now_ms) = (Arc::clone(&self.state.snapshot.borrow()), self.state.now_ms());
         let engine = self.state.router.engine().clone();
         let (mut passes, mut failure) = (BTreeMap::new(), None);

@@ -244,7 +244,7 @@ pub struct StoreHistory {
     pub default_window_ms: u64,
     /// Counts the changes of windows, snapshots and schedules.
     pub generation: u64,
-    /// The generation at which a backup has last released its snapshot.
+    /// The generation at which rows of any bucket were last released, as at the end of a backup.
     pub release_generation: u64,
 }
 
@@ -291,6 +291,9 @@ pub enum HistoryChange {
     EndBackup(SnapshotId),
     /// Deletes the snapshot of a backup, unless it has been renewed since it was in this state.
     AbandonBackup(BackupSnapshot),
+    /// Counts the ids up to this one as allocated, which releases the rows of snapshots that a
+    /// disaster recovery has lost. It is safe at any time, because it only skips unused ids.
+    SkipIds(SnapshotId),
 }
 
 /// A change of one bucket's history. Times are in milliseconds since 1970.
@@ -473,6 +476,10 @@ pub(super) fn change_history(state: &mut Snapshot, change: &HistoryChange) -> Re
         HistoryChange::RenewBackup(id) => store.backup_mut(*id)?.renewals += 1,
         HistoryChange::EndBackup(id) => store.backups.retain(|it| it.id != *id),
         HistoryChange::AbandonBackup(seen) => store.backups.retain(|it| it != seen),
+        HistoryChange::SkipIds(last_id) if *last_id <= store.last_id => return Ok(()),
+        HistoryChange::SkipIds(last_id) => {
+            (store.last_id, store.release_generation) = (*last_id, store.generation);
+        }
     }
     if state.history.backups.iter().any(|old| store.backups.iter().all(|it| it.id != old.id)) {
         store.release_generation = store.generation;
