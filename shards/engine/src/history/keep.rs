@@ -16,6 +16,11 @@ use crate::{
     rewrite::RowLocator, sequenced::SequencedRow,
 };
 
+/// An inline body that only one drive has is lost once this many reads of it have failed.
+const READS_MAX: u32 = 3;
+/// The pause between those reads, in nanoseconds.
+const READ_PAUSE_NS: u64 = 100_000_000;
+
 /// The part that history has in one write. It is valid until the next wait.
 pub(crate) struct HistoryPlan {
     cut: SnapshotId,
@@ -128,8 +133,8 @@ impl<E: Env> History<'_, E> {
         (!is_repetition && (seen_by.is_some() || rules.window(bucket).is_some())).then_some(seen_by)
     }
 
-    /// Returns `None` if an inline body is corrupt on all replicas. Its object could otherwise
-    /// never be deleted.
+    /// Returns `None` if an inline body is corrupt or unreadable on all replicas. Its object could
+    /// otherwise never be deleted.
     async fn body_for_history(
         self,
         pg: PgId,
@@ -150,12 +155,20 @@ impl<E: Env> History<'_, E> {
             }
             None => None,
         };
-        match (bytes, error) {
-            (Some(bytes), _) => Ok(Some(NewBody::Inline { id: inline.id, bytes })),
-            (None, StoreError::Corrupt { .. }) => Ok(None),
-            // The drive may still return the body.
-            (None, _) => read.map(Some),
+        if let Some(bytes) = bytes {
+            return Ok(Some(NewBody::Inline { id: inline.id, bytes }));
         }
+        if matches!(error, StoreError::Io { .. }) {
+            for _ in 1..READS_MAX {
+                self.engine.env().sleep(READ_PAUSE_NS).await;
+                match self.engine.body_for_rewrite(row).await {
+                    Err(EngineError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. })) => {}
+                    read => return read.map(Some),
+                }
+            }
+        }
+        tracing::error!(pg = pg.0, %error, "failed to read an object that history needs; marking it as lost");
+        Ok(None)
     }
 
     /// Gives the rows of the new object or version `created` their lifetime. Its metadata may have

@@ -19,6 +19,8 @@ use stria_sim::cluster::clients::content;
 use stria_sse::{KeyEnvelope, KeyId, Method, WRAPPED_BYTES};
 use stria_store::{NewBody, SpaceLevel};
 
+use stria_sim::world::Injected;
+
 use super::*;
 
 /// Returns the snapshot that the refusal of a deletion names.
@@ -84,6 +86,32 @@ fn an_object_whose_inline_body_is_corrupt_can_be_deleted() {
         bucket.delete("key").await?;
         assert_eq!(bucket.list(ListKind::Objects, as_of).await?, [1]);
         assert!(matches!(bucket.get("key", as_of).await, Err(EngineError::HistoryCorrupt)));
+        Ok(())
+    });
+}
+
+#[test]
+fn an_unreadable_inline_body_is_lost_only_if_it_stays_so() {
+    with_bucket(async |bucket| {
+        let env = bucket.engine.env();
+        for (key, is_permanent) in [("brief", false), ("permanent", true)] {
+            bucket.put(key, 1, 100).await?;
+            let as_of = AsOf::Snapshot(bucket.snapshot().await?);
+            let BodyRef::Inline(inline) = bucket.body(key) else { panic!("the body is small") };
+            let page = inline.offset as usize / 4096;
+            bucket.disk.inject(Injected::FailRead, page..page + 1, 0);
+            let disk = bucket.disk.clone();
+            let healing = env.sleep(if is_permanent { 10 * SECOND_NS } else { SECOND_NS / 20 });
+            env.spawn(async move {
+                healing.await;
+                disk.inject(Injected::FailRead, 0..0, 0);
+            });
+            bucket.delete(key).await?;
+            match bucket.get(key, as_of).await {
+                Err(EngineError::HistoryCorrupt) => assert!(is_permanent),
+                read => assert_eq!((read?, is_permanent), (Some(1), false)),
+            }
+        }
         Ok(())
     });
 }
