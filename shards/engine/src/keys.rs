@@ -285,6 +285,12 @@ pub fn objects_and_versions(bucket: BucketId) -> Range<Box<[u8]>> {
     start(bucket, RowKind::Object, 0).into()..start(bucket, RowKind::Upload, 0).into()
 }
 
+/// A range of row keys that contains all history rows of a bucket.
+#[must_use]
+pub fn history_rows(bucket: BucketId) -> Range<Box<[u8]>> {
+    start(bucket, RowKind::ObjectHistory, 0).into()..start(bucket, RowKind::Cut, 0).into()
+}
+
 /// A range of row keys that contains all part rows of an upload.
 #[must_use]
 pub fn parts(bucket: BucketId, id: UploadId) -> Range<Box<[u8]>> {

@@ -370,7 +370,6 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
     async fn move_bodies(&mut self) -> Result<(), TierError> {
         let PassContext { gateway, router, throttle, .. } = self.context;
         let (host, pg) = (self.host, self.pg);
-        let mut rows = keys::objects_and_versions(self.bucket_id);
         let archive = host.ledger_archive();
         let class_of = |class, modified_ms| match archive {
             Some((archived, before_ms)) if class == StorageClass::Standard && modified_ms <= before_ms => {
@@ -383,37 +382,39 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
         let may_move = || !host.is_stopping() && !host.is_held() && router.is_serving(pg);
         let guard = || may_move().then_some(()).ok_or(EngineError::WrongShard);
         let scan = BucketScan::new(gateway, (pg, self.bucket_id), throttle, &guard);
-        loop {
-            scan.begin_page().await?;
-            let Some(page) = router.engine().tiering().next_body_rows(self.pg, &mut rows, is_cold).await?
-            else {
-                return Ok(());
-            };
-            for version in page {
-                guard()?;
-                let class = class_of(version.meta.storage_class, version.meta.modified_ms);
-                let placed = self.place_version(version, class).await;
-                self.record(placed);
+        for mut rows in [keys::objects_and_versions(self.bucket_id), keys::history_rows(self.bucket_id)] {
+            loop {
+                scan.begin_page().await?;
+                let Some(page) = router.engine().tiering().next_body_rows(pg, &mut rows, is_cold).await?
+                else {
+                    break;
+                };
+                for version in page {
+                    guard()?;
+                    let class = class_of(version.meta.storage_class, version.meta.modified_ms);
+                    let placed = self.place_version(version, class).await;
+                    self.record(placed);
+                }
             }
         }
+        Ok(())
     }
 
-    /// Puts the bodies of a version where its storage class `class` and its restore say.
+    /// Puts the bodies of a version where its storage class `class` and its restore say. History
+    /// only loses the local copies of its tiered bodies.
     async fn place_version(&mut self, version: BodyRow, class: StorageClass) -> Result<(), TierError> {
-        let PassContext { gateway, router, .. } = self.context;
+        let gateway = self.context.gateway;
         let (host, at) = (self.host, self.locate(&version));
-        let (locator, mut opened) = (at.object().ok_or(EngineError::UnreadableRow)?, None);
         let is_restored = self.keeps_copy(&version);
-        let mut parts = Vec::new();
-        if let Some(mut rows) = version.meta.parts.as_ref().map(|table| keys::parts(self.bucket_id, table.id))
-        {
-            while let Some(page) =
-                router.engine().tiering().next_body_rows(self.pg, &mut rows, |_| true).await?
-            {
-                parts.extend(page);
+        let parts = self.parts_of(&version).await?;
+        let Some(locator) = at.object() else {
+            for body in parts.iter().chain([&version]).filter(|_| !is_restored) {
+                let is_lost = self.has_lost_segment(body).await?;
+                self.evict(body, is_lost).await?;
             }
-        }
-        let mut has_logged_loss = false;
+            return Ok(());
+        };
+        let (mut opened, mut has_logged_loss) = (None, false);
         for (index, body) in parts.iter().enumerate().chain([(0, &version)]) {
             let is_lost = self.has_lost_segment(body).await?;
             if is_lost && body.local.is_none() && !has_logged_loss && self.logged_losses < LOGGED_LOSSES_MAX {
@@ -466,6 +467,16 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
             writer.append(source, reader).await.inspect_err(|error| self.note_source(body, error))?;
         }
         Ok(())
+    }
+
+    async fn parts_of(&self, version: &BodyRow) -> Result<Vec<BodyRow>, EngineError> {
+        let Some(table) = &version.meta.parts else { return Ok(Vec::new()) };
+        let (mut rows, mut parts) = (keys::parts(self.bucket_id, table.id), Vec::new());
+        let tiering = self.context.router.engine().tiering();
+        while let Some(page) = tiering.next_body_rows(self.pg, &mut rows, |_| true).await? {
+            parts.extend(page);
+        }
+        Ok(parts)
     }
 
     /// Drops the local copy of a tiered body and its expired restore, if [`Evictor`] allows it.
