@@ -64,8 +64,7 @@ fn now_ms() -> u64 {
 ///
 /// # Errors
 /// If the whole store or the repository stays unavailable, the repository belongs to another store,
-/// the snapshot lapses, or a bucket is resharded. The next backup reuses most of the bodies that a
-/// failed one has copied.
+/// or the snapshot lapses. The next backup reuses most of the bodies that a failed one has copied.
 pub fn create(
     server: &Endpoint,
     hosts: &[Endpoint],
@@ -109,6 +108,7 @@ pub fn create(
     // The metadata comes last, so that it has every bucket, key and tier that a row refers to.
     let mut metadata = export_metadata(server)?;
     check_stable(&store, &metadata.store)?;
+    mark_resharded(&store, &mut metadata.store);
     let mut copier = new_copier();
     let mut contents = copier.gather(copied, &mut metadata.store)?;
     let (root, packs) = copier.finish(repository, &metadata, &mut contents)?;
@@ -149,7 +149,8 @@ fn choose_start_ms(previous_ms: u64, existing: &BTreeSet<PackId>) -> u64 {
     started_ms
 }
 
-/// Marks the buckets that may have objects in `missing_pgs`. Fails if no PG has been copied.
+/// Marks the buckets that have been resharded, or may have objects in `missing_pgs`. Fails if no PG
+/// has been copied.
 fn mark_unavailable(store: &mut StoreInfo, missing_pgs: &BTreeSet<PgId>) -> Result<(), BackupError> {
     if missing_pgs.len() == usize::from(store.pg_count) {
         return Err(BackupError::Invalid(
@@ -158,7 +159,7 @@ fn mark_unavailable(store: &mut StoreInfo, missing_pgs: &BTreeSet<PgId>) -> Resu
     }
     for (id, bucket) in store.buckets.iter_mut().filter(|(_, bucket)| bucket.only_at.is_none()) {
         let mut pgs = (0..bucket.pgs).map(|nth| pg_in_bucket(BucketId(*id), nth, store.pg_count));
-        bucket.is_unavailable = pgs.any(|pg| missing_pgs.contains(&pg));
+        bucket.is_unavailable = bucket.is_resharding || pgs.any(|pg| missing_pgs.contains(&pg));
     }
     Ok(())
 }
@@ -170,8 +171,8 @@ fn export_metadata(server: &Endpoint) -> Result<ExportedMetadata, BackupError> {
     Ok(server.0.fetch(&request)?.parse()?)
 }
 
-/// Fails if rows may have moved between PGs during the scan, belong to no bucket yet, or were
-/// copied under a key version that the metadata no longer protects.
+/// Fails if rows belong to no bucket yet, or were copied under a key version that the metadata no
+/// longer protects.
 fn check_stable(before: &StoreInfo, after: &StoreInfo) -> Result<(), BackupError> {
     if after.restoring.is_some() || before.operator_account != after.operator_account {
         return Err(BackupError::Invalid(
@@ -183,18 +184,17 @@ fn check_stable(before: &StoreInfo, after: &StoreInfo) -> Result<(), BackupError
             "keys were rewrapped during the backup\nhint: take it again".into(),
         ));
     }
-    for (id, bucket) in &after.buckets {
-        if bucket.is_resharding
-            || before.buckets.get(id).map_or(0, |old| old.reshardings) != bucket.reshardings
-        {
-            let hint = "take the backup when `stria bucket reshard` has finished";
-            return Err(BackupError::Invalid(format!(
-                "bucket {} is being resharded\nhint: {hint}",
-                bucket.name
-            )));
-        }
-    }
     Ok(())
+}
+
+/// Marks the buckets whose rows may have moved between PGs during the scan. The backup may have
+/// such a row twice, in the wrong PG, or not at all.
+fn mark_resharded(before: &StoreInfo, after: &mut StoreInfo) {
+    for (id, bucket) in &mut after.buckets {
+        let old = before.buckets.get(id);
+        bucket.is_resharding |= old.is_some_and(|old| old.is_resharding)
+            || old.map_or(0, |old| old.reshardings) != bucket.reshardings;
+    }
 }
 
 /// Returns the start time and the reusable contents of the newest authentic backup, if any.

@@ -2,11 +2,12 @@
 
 use stria_api::backup::StoreInfo;
 use stria_base::counted;
+use stria_engine::keys;
 
 use crate::{
     BackupError, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
     pack::{Chunk, PackReader},
-    repository::{Contents, StoredObject, describe},
+    repository::{Contents, StoredObject, StoredRow, describe},
     transfer::Transfer,
 };
 
@@ -31,7 +32,12 @@ impl ObjectReader<'_> {
         for chunk in self.tolerate(chunks, || format!("all objects of PG {pg}"))?.unwrap_or_default() {
             let objects = self.packs.decode::<Vec<StoredObject>>(&chunk);
             let objects = self.tolerate(objects, || format!("some objects of PG {pg}"))?;
-            each(self, objects.into_iter().flatten().filter(|object| !object.is_empty()).collect())?;
+            let is_usable = |object: &StoredObject| {
+                let bucket = |row: &StoredRow| self.store.buckets.get(&keys::bucket_of(&row.key)?.0);
+                object.first().is_some_and(|row| !bucket(row).is_some_and(|it| it.is_resharding))
+            };
+            let objects = objects.into_iter().flatten().filter(is_usable).collect();
+            each(self, objects)?;
         }
         Ok(())
     }

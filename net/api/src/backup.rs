@@ -67,7 +67,8 @@ pub struct BucketInfo {
     pub name: String,
     /// The number of times that a resharding has begun.
     pub reshardings: u32,
-    /// Whether one is running.
+    /// Whether one is running. In a backup, whether one has run meanwhile, so that its rows are
+    /// void.
     pub is_resharding: bool,
     /// The other site that alone has the bucket's objects, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -75,7 +76,7 @@ pub struct BucketInfo {
     /// The number of its PGs. Older backups lack it.
     #[serde(default)]
     pub pgs: u16,
-    /// Whether the backup lacks objects of it, because one of its PGs was unavailable.
+    /// Whether the backup lacks objects of it, because it was resharded or a PG was unavailable.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unavailable: bool,
 }

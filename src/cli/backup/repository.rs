@@ -163,7 +163,7 @@ impl RepositoryVerb {
                 let created = created.map_err(advise_on_outage)?;
                 if !created.unavailable_buckets.is_empty() {
                     eprintln!(
-                        "error: backup {} lacks objects of these buckets, which are unavailable: {}\n\
+                        "error: backup {} lacks objects of these buckets, which were unavailable or being resharded: {}\n\
                          hint: check `stria cluster status`, and take another backup once they are available",
                         created.manifest.id,
                         created.unavailable_buckets.join(", ")

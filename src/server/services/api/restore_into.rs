@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 use bytes::Bytes;
 use stria_api::backup::{DestinationBucket, DestinationRequest, ObjectVerdict};
 use stria_backup::protocol::{Frame, Message};
-use stria_base::BucketId;
+use stria_base::{BucketId, history::UndeleteWindow};
 use stria_engine::{
     EngineError,
     backup::ScannedRow,
@@ -25,7 +25,10 @@ use stria_gateway::{
     context::{CoreState, kms::Kms},
     handlers::{health::RESERVED_BUCKET, remotes},
 };
-use stria_meta::{Bucket, Command};
+use stria_meta::{
+    Bucket, BucketRecord, Command,
+    services::{BucketHistoryChange, HistoryChange, SnapshotSchedule},
+};
 use stria_s3::{
     ErrorCode, S3Error,
     config::{
@@ -37,7 +40,7 @@ use stria_sse::{KeyEnvelope, Method as Encryption};
 
 use super::{
     backup::{malformed, read_messages, reserve_memory},
-    has_flag,
+    commit, has_flag,
     restore::FrameReader,
 };
 use crate::services::{
@@ -117,6 +120,7 @@ pub(super) async fn prepare(
             now_ms: request.state.now_ms(),
         };
         remotes::change(request, create).await?;
+        omitted_configs.extend(restore_history_settings(request, name, &original).await?);
     }
     let bucket = request.bucket_named(name)?;
     // Any account may have taken the name of a deleted bucket.
@@ -127,6 +131,32 @@ pub(super) async fn prepare(
     }
     let is_original = name == original.name && bucket.owner == original.owner;
     Ok(DestinationBucket { id: bucket.id, is_original, is_created, omitted_configs })
+}
+
+/// Gives the new bucket `name` the window and the schedule of `original`, if it takes its place. A
+/// copy under another name would only be harder to delete. Returns the omitted settings.
+async fn restore_history_settings(
+    request: &Request<'_>,
+    name: &str,
+    original: &BucketRecord,
+) -> Result<Vec<String>, Failure> {
+    let Some(history) = &original.services.history else { return Ok(Vec::new()) };
+    let window = history.window.map(|UndeleteWindow { keep_ms, evicts_when_full, .. }| {
+        let now_ms = request.state.now_ms();
+        ("undelete window", BucketHistoryChange::SetWindow { keep_ms, evicts_when_full, now_ms })
+    });
+    let schedule = Some(history.schedule).filter(|schedule| *schedule != SnapshotSchedule::default());
+    let settings = window
+        .into_iter()
+        .chain(schedule.map(|it| ("snapshot schedule", BucketHistoryChange::SetSchedule(it))));
+    if name != original.name {
+        return Ok(settings.map(|(setting, _)| setting.to_owned()).collect());
+    }
+    let bucket = request.bucket_named(name)?;
+    for (_, change) in settings {
+        commit(request, HistoryChange::of_bucket(&bucket, change)).await?;
+    }
+    Ok(Vec::new())
 }
 
 /// The first row of an object in a backup.

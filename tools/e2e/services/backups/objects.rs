@@ -37,7 +37,9 @@ fn a_deleted_bucket_comes_back_with_its_owner_settings_and_encrypted_objects() {
         (headers.map(|header| response.header(header).map(str::to_owned)), md5_hex(&response.body))
     };
     let expected = names.map(describe);
+    send(put("/-/v1/history/docs/window", r#"{"seconds":3600}"#)).expect(200);
     run(port, &format!("backup add {repository}"));
+    send(put("/-/v1/history/docs/window", r#"{"seconds":0}"#)).expect(200);
     names.iter().for_each(|name| drop(send(delete(&format!("/docs/{name}"))).expect(204)));
     send(delete("/docs")).expect(204);
 
@@ -46,6 +48,7 @@ fn a_deleted_bucket_comes_back_with_its_owner_settings_and_encrypted_objects() {
     assert_eq!((counts(&report), &report["omitted_configs"]), ([4, 0, 0], &serde_json::json!(["lifecycle"])));
     assert_eq!(names.map(describe), expected);
     assert!(send(get("/docs?tagging")).expect(200).text().contains("kept"));
+    assert_eq!(json_of(&send(get("/-/v1/history/docs")))["window"]["seconds"], 3600);
     assert_eq!(counts(&run(port, restore)), [0, 4, 0]);
 }
 

@@ -1,12 +1,15 @@
 //! The snapshot that a backup reads: its consistency, its end, its hosts, and missing buckets.
 
-use std::{collections::BTreeSet, panic, sync::mpsc};
+use std::{collections::BTreeSet, panic, sync::mpsc, time::Duration};
 
 use serde_json::json;
 use stria_backup::protocol::Message;
 use stria_base::{BucketId, history::SnapshotId};
 use stria_engine::{ObjectMeta, backup::ScannedRow, codec, history::Lifetime, keys};
-use stria_harness::{hosts::Hosts, server::Server};
+use stria_harness::{
+    hosts::Hosts,
+    server::{Server, Topology},
+};
 
 use super::*;
 
@@ -140,6 +143,49 @@ fn a_backup_fails_if_its_snapshot_has_ended() {
     let backup = back_up_around(store.ports.s3, &repository, |snapshot| drop(store.ok(delete(snapshot))));
     assert!(ended(backup, 1).1.contains("has lapsed"));
     assert!(!Path::new(&repository).join("backups").exists());
+}
+
+#[test]
+fn a_backup_has_the_other_buckets_if_one_is_resharded() {
+    let store = Store::start_in(
+        Topology::Drives,
+        &["--pg-count=8", "--bucket-pgs=2", "--create-bucket=docs", "--create-bucket=grown"],
+    );
+    for number in 0..8 {
+        ["docs", "grown"].iter().for_each(|bucket| drop(store.ok(put(&format!("/{bucket}/{number}"), "x"))));
+    }
+    let repository = repository_of(&store);
+    let backup =
+        back_up_around(store.ports.s3, &repository, |_| drop(store.run("bucket reshard grown --pgs 8")));
+    assert_eq!(ended(backup, 3).0["unavailable_bucket_names"], json!(["grown"]));
+
+    let restored = start_with_keys_of(&store);
+    ended(command(restored.ports.s3, ROOT, &format!("restore {repository} --accept-loss")).output(), 3);
+    let count = |bucket| elements(&restored.ok(get(bucket)).text(), "Key").len();
+    assert_eq!(["/docs", "/grown"].map(count), [8, 0]);
+}
+
+#[test]
+#[ignore = "nightly: waits for a lapse, which takes two minutes"]
+fn only_the_snapshot_of_a_stopped_backup_lapses() {
+    let store = Store::start(&["--pg-count=8"]);
+    store.ok(put("/docs", ""));
+    store.ok(put("/docs/key", "text"));
+    let (stopped, slow) = (repository_of(&store), store.folder.path().join("slow"));
+    // This backup begins first, and is still throttled when the other one has lapsed.
+    store.ok(put("/docs/large", body(30 << 20, 1)));
+    let slow =
+        must(command(store.ports.s3, ROOT, &format!("backup add {} --rate 200K", slow.display())).spawn());
+    wait_for("its snapshot", || (history(&store)["running_backups"] == 1).then_some(()));
+    let backup = back_up_around(store.ports.s3, &stopped, |_| {
+        let has_lapsed = (0..200).any(|_| {
+            thread::sleep(Duration::from_secs(1));
+            history(&store)["running_backups"] != 2
+        });
+        assert!(has_lapsed);
+    });
+    assert!(ended(backup, 1).1.contains("has lapsed"));
+    ended(slow.wait_with_output(), 0);
 }
 
 #[test]
