@@ -173,3 +173,12 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
 pub fn read_file(path: &str) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))
 }
+
+/// Parses the name of a bucket, which may also be given as `s3://NAME`.
+pub fn bucket_name(text: &str) -> Result<String, &'static str> {
+    let name = text.strip_prefix("s3://").map_or(text, |name| name.trim_end_matches('/'));
+    match stria_s3::bucket_name::is_valid(name) {
+        true => Ok(name.to_owned()),
+        false => Err("give only the name of a bucket, without a key, a prefix or a snapshot"),
+    }
+}

@@ -80,6 +80,11 @@ impl Format {
     }
 }
 
+/// Formats an object key for one line of a terminal.
+pub fn print_key(key: &str) -> String {
+    key.escape_debug().to_string().replace(r"\'", "'").replace(r#"\""#, "\"")
+}
+
 /// Formats seconds since 1970 as in RFC 3339.
 pub fn print_time(unix_s: u64) -> String {
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(unix_s)).to_string()

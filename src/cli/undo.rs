@@ -32,7 +32,8 @@ use stria_base::{
 use stria_client::{REQUEST_TIMEOUT, Request, RequestError, listing::Bucket, retry::Transient};
 
 use crate::{
-    output::{Format, Outcome, Report, print_time, show},
+    flags::bucket_name,
+    output::{Format, Outcome, Report, print_key, print_time, show},
     services::with_hint,
     target::Target,
 };
@@ -45,13 +46,14 @@ const OUTAGE_KEYS: u64 = 10;
 /// The lowest rate at which the server is expected to copy an object.
 const COPY_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-const NOTES: &str = "--to needs an undelete window or versioning. A rollback in place can itself be undone. Run it again to resume it.\n\
+const NOTES: &str = "--to needs an undelete window or versioning. A rollback can itself be undone. Run it again to resume it.\n\
     Exit codes: 0 complete; 1 failed; 3 some keys were not rolled back, or their state at that time is uncertain.";
 
 #[derive(Args)]
 #[command(after_help = NOTES, group = ArgGroup::new("state").args(["to", "snapshot"]).required(true))]
 pub struct UndoArgs {
     /// Name of the bucket
+    #[arg(value_parser = bucket_name)]
     bucket: String,
     /// The time, such as 2026-03-01T12:00:00Z, or how long ago it was, such as 90m
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
@@ -60,17 +62,20 @@ pub struct UndoArgs {
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     snapshot: Option<String>,
     /// Copy the objects into this existing bucket, and delete nothing
-    #[arg(long, value_name = "BUCKET", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "BUCKET", value_parser = bucket_name)]
     into: Option<String>,
     /// Restore objects even if more callers may then read them than could at that time
     #[arg(long)]
     allow_wider_access: bool,
     /// Do not first take a snapshot of a bucket that has neither an undelete window nor versioning
-    #[arg(long, conflicts_with = "into")]
+    #[arg(long)]
     no_snapshot: bool,
     /// Roll back only the keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
+    /// Roll back only this key
+    #[arg(long, value_parser = NonEmptyStringValueParser::new(), conflicts_with = "prefix")]
+    key: Option<String>,
     /// Print what would change, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -85,6 +90,8 @@ struct UndoReport {
     snapshot: Option<String>,
     /// The name of the snapshot that this run has taken first, if it has.
     snapshot_before: Option<String>,
+    /// Whether nothing has been changed. The counts are then those of a real run.
+    dry_run: bool,
     /// Keys that got their old content back.
     restored: u64,
     /// Keys whose object lacks the grants that the ACL of the old one has.
@@ -92,6 +99,8 @@ struct UndoReport {
     /// Keys that were deleted, because they did not exist then.
     deleted: u64,
     unchanged: u64,
+    /// Unchanged keys whose object is archived, and may not have been so at that time.
+    archived: u64,
     failed: u64,
     /// The first of those, with their errors.
     failures: Vec<(String, String)>,
@@ -129,7 +138,24 @@ impl UndoArgs {
     }
 
     fn plan_request(&self) -> Request {
-        self.qualify(PlanUndo::request(&[&self.bucket])).query("prefix", &self.prefix)
+        self.qualify(PlanUndo::request(&[&self.bucket]))
+            .query("prefix", self.key_prefix())
+            .query_if("exact", self.key.as_ref().map(|_| "true"))
+    }
+
+    /// Returns the text with which all selected keys start.
+    fn key_prefix(&self) -> &str {
+        self.key.as_ref().unwrap_or(&self.prefix)
+    }
+
+    /// Returns the command that rolls the same keys of the destination back to `state`.
+    fn reversal(&self, state: &str) -> String {
+        let option = if self.key.is_some() { "--key" } else { "--prefix" };
+        let keys = match self.key_prefix() {
+            "" => String::new(),
+            text => format!(" {option} '{}'", text.replace('\'', r"'\''")),
+        };
+        format!("stria undo {} {state}{keys}", self.into.as_ref().unwrap_or(&self.bucket))
     }
 
     /// Names the state that is restored.
@@ -155,29 +181,34 @@ pub fn run(args: UndoArgs, target: &Target, format: Format) -> Outcome {
     let response = client.server.fetch(&args.plan_request());
     let response = response.map_err(|error| explain_refusal(&client, &args, error))?;
     let plan: UndoPlan = response.parse()?;
+    check_first_page(&args, &plan)?;
     let date = response.headers.get("date").and_then(|date| parse_http(date.as_bytes()));
     let started_s = date.unwrap_or_else(now_s);
-    // The arguments of `stria undo` that take this run back.
-    let mut reversal = plan.is_reversible.then(|| format!("--to {}", print_time(started_s)));
+    // The command that takes this run back.
+    let mut reversal = plan.is_reversible.then(|| args.reversal(&format!("--to {}", print_time(started_s))));
     let mut snapshot_before = None;
+    let name = args.into.as_ref().unwrap_or(&args.bucket);
+    let destination = Bucket { store: &client.server, name, is_versioned: false, owner: None };
+    // A copy replaces nothing in an empty bucket.
+    let is_empty = || matches!(destination.list(args.key_prefix()).next_key(), Ok(None));
     if !args.dry_run && (!plan.steps.is_empty() || plan.next.is_some()) {
-        if !plan.is_reversible && args.into.is_none() && !args.no_snapshot {
-            let name = take_snapshot(&client, &args.bucket, started_s)?;
-            reversal = Some(format!("--snapshot {name}"));
+        if !(plan.is_reversible || args.no_snapshot || args.into.is_some() && is_empty()) {
+            let name = take_snapshot(&client, destination.name, started_s)?;
+            reversal = Some(args.reversal(&format!("--snapshot {name}")));
             snapshot_before = Some(name);
         }
         eprintln!("Restoring the state of {}. If this is interrupted, {}.", args.state(), args.resumption());
+        // The command of a later run would undo only the rest.
+        reversal.iter().for_each(|command| eprintln!("The present state then comes back with: {command}"));
         // The new objects must be in a later second, so that a rollback to `started_s` omits them.
         std::thread::sleep(Duration::from_secs(1));
     }
-    let name = args.into.as_ref().unwrap_or(&args.bucket);
-    let destination = Bucket { store: &client.server, name, is_versioned: false, owner: None };
     let report = undo(destination, &args, plan, args.dry_run && !format.json)
         .map_err(|error| format!("{error}\nhint: to resume, {}", args.resumption()))?;
     // A run that has changed nothing needs no snapshot. If it remains, the report names it.
     if let Some(name) =
         snapshot_before.as_ref().filter(|_| report.restored + report.deleted + report.failed == 0)
-        && client.call::<DeleteSnapshot>(&[&args.bucket, name]).is_ok()
+        && client.call::<DeleteSnapshot>(&[destination.name, name]).is_ok()
     {
         eprintln!("Nothing has changed, so that snapshot is deleted again.");
         snapshot_before = None;
@@ -185,6 +216,26 @@ pub fn run(args: UndoArgs, target: &Target, format: Format) -> Outcome {
     let report = UndoReport { snapshot_before, ..report };
     let text = summarize(&args, &report, reversal.as_deref());
     Ok(Report::new(text, &report).with_problem(report.failed + report.uncertain > 0))
+}
+
+/// Refuses a prefix or a key that selects nothing, and warns of a time that the window lacks.
+fn check_first_page(args: &UndoArgs, plan: &UndoPlan) -> Result<(), String> {
+    if !args.key_prefix().is_empty() && plan.steps.is_empty() && plan.unchanged == 0 && plan.next.is_none() {
+        let relation = if args.key.is_some() { "" } else { "that starts with " };
+        let text = print_key(args.key_prefix());
+        return Err(format!(
+            "found no key {relation}{text}\nhint: give it without the bucket's name or a leading slash"
+        ));
+    }
+    if plan.precedes_window {
+        eprintln!(
+            "warning: the undelete window does not reach back to {}, so a key without a version of that time counts as new\n\
+             hint: `stria history status {}` shows how far it reaches",
+            args.state(),
+            args.bucket
+        );
+    }
+    Ok(())
 }
 
 /// Adds the remedy to the error of the first page of the plan.
@@ -222,7 +273,9 @@ fn take_snapshot(client: &ApiClient, bucket: &str, now_s: u64) -> Result<String,
 fn summarize(args: &UndoArgs, report: &UndoReport, reversal: Option<&str>) -> String {
     let UndoReport { restored, deleted, unchanged, failed, uncertain, withheld_grants, .. } = *report;
     let (bucket, state) = (&args.bucket, args.state());
+    let destination = args.into.as_ref().unwrap_or(bucket);
     let action = match (&args.into, args.dry_run) {
+        (None, false) if failed > 0 => format!("Did not roll back all keys to {state}"),
         (None, false) => format!("Rolled back to {state}"),
         (None, true) => format!("Would roll back to {state}"),
         (Some(into), false) => format!("Copied {bucket} as of {state} into {into}"),
@@ -240,16 +293,19 @@ fn summarize(args: &UndoArgs, report: &UndoReport, reversal: Option<&str>) -> St
             counted(withheld_grants, "object", "objects")
         );
     }
+    if report.archived > 0 {
+        text += &format!(
+            "\n{} archived, which a rollback does not undo.\n\
+             hint: RestoreObject makes them readable, and --into copies them with the class STANDARD",
+            counted(report.archived, "unchanged object is", "unchanged objects are")
+        );
+    }
     if let Some(reversal) = reversal.filter(|_| !args.dry_run && restored + deleted > 0) {
-        let destination = args.into.as_ref().unwrap_or(bucket);
-        let prefix = match args.prefix.as_str() {
-            "" => String::new(),
-            prefix => format!(" --prefix '{}'", prefix.replace('\'', r"'\''")),
-        };
-        text += &format!("\nTo undo that: stria undo {destination} {reversal}{prefix}");
+        text += &format!("\nTo undo this run: {reversal}");
     }
     if let Some(name) = &report.snapshot_before {
-        text += &format!("\nOnce you no longer need that snapshot: stria snapshot delete {bucket} {name}");
+        text +=
+            &format!("\nOnce you no longer need that snapshot: stria snapshot delete {destination} {name}");
     }
     text
 }
@@ -285,7 +341,12 @@ fn undo(
     rollback.progress.finish_and_clear();
     let Tally { report, outage, .. } = rollback.tally.into_inner().expect("no worker panics");
     outage.map_or(planned, Err)?;
-    Ok(UndoReport { to: args.to.map(print_time), snapshot: args.snapshot.clone(), ..report })
+    Ok(UndoReport {
+        to: args.to.map(print_time),
+        snapshot: args.snapshot.clone(),
+        dry_run: args.dry_run,
+        ..report
+    })
 }
 
 /// The state that the threads of a rollback share.
@@ -310,6 +371,7 @@ impl Rollback<'_> {
     fn send_steps(&self, mut plan: UndoPlan, sender: SyncSender<UndoStep>) -> Result<(), RequestError> {
         loop {
             self.tally().report.unchanged += plan.unchanged;
+            self.tally().report.archived += plan.archived;
             self.progress.inc(plan.unchanged);
             for step in plan.steps {
                 sender.send(step).expect("the receiver outlives the workers");
@@ -341,7 +403,7 @@ impl Rollback<'_> {
     }
 
     fn print(&self, step: &UndoStep, outcome: &Result<Change, RequestError>) {
-        let key = step.key.escape_debug();
+        let key = print_key(&step.key);
         match outcome {
             Ok(Change::Restore) if self.lists_changes => show(&format!("restore {key}")),
             Ok(Change::Delete) if self.lists_changes => show(&format!("delete  {key}")),

@@ -123,6 +123,9 @@ pub struct PurgePage {
     pub removed: HistoryUsage,
     /// The history that this step has passed, because a snapshot or the window still needs it.
     pub kept: HistoryUsage,
+    /// The number of snapshots that this step has deleted.
+    #[serde(default)]
+    pub deleted_snapshots: usize,
     /// The parameter `after` of the next step, if there is one.
     pub next: Option<String>,
     /// The copies that remain of a single key. Only the last step of its purge has them.
@@ -152,11 +155,17 @@ pub struct UndoPlan {
     pub steps: Vec<UndoStep>,
     /// The number of other keys on this page.
     pub unchanged: u64,
+    /// The number of those whose object is archived. History does not record transitions.
+    #[serde(default)]
+    pub archived: u64,
     /// The parameter `after` of the next page, if there is one.
     pub next: Option<String>,
     /// Whether the destination keeps what the steps replace, by versioning or an undelete window.
     #[serde(default)]
     pub is_reversible: bool,
+    /// Whether the time precedes the bucket's undelete window, so that only its versions count.
+    #[serde(default)]
+    pub precedes_window: bool,
 }
 
 /// The rollback of one key.

@@ -14,9 +14,9 @@ use stria_config::{WINDOW_RULE, parse_window, print_duration};
 use super::{LONG_TIMEOUT, Services, snapshot::print_schedule, with_spinner};
 use crate::{
     bucket::wait_for_compaction,
-    flags::Confirmation,
+    flags::{Confirmation, bucket_name},
     iam::IamError,
-    output::{Report, print_time},
+    output::{Report, print_key, print_time},
     table::Table,
     target::Target,
 };
@@ -28,6 +28,7 @@ pub enum HistoryVerb {
     #[command(aliases = ["list", "show"])]
     Status {
         /// Name of the bucket [default: all buckets, which only the operator may list]
+        #[arg(value_parser = bucket_name)]
         bucket: Option<String>,
     },
     /// Set the time for which a bucket keeps whatever is overwritten or deleted
@@ -35,14 +36,14 @@ pub enum HistoryVerb {
                                 stria history window [OPTIONS] --default <TIME>")]
     Window(WindowArgs),
     /// Destroy the history of a bucket or of one key, and free its space. Exit codes: 0 complete;
-    /// 1 failed; 3 history or packs may still hold the key
+    /// 1 failed; 3 the bucket, its history or its packs may still hold the key
     Purge(PurgeArgs),
 }
 
 #[derive(Args)]
 pub struct WindowArgs {
     /// Name of the bucket
-    #[arg(required_unless_present = "default")]
+    #[arg(value_parser = bucket_name, required_unless_present = "default")]
     bucket: Option<String>,
     /// The length of the window, such as 24h or 7d, or off
     #[arg(value_name = "TIME", value_parser = window_seconds, required_unless_present = "default")]
@@ -61,6 +62,7 @@ pub struct WindowArgs {
 #[derive(Args)]
 pub struct PurgeArgs {
     /// Name of the bucket
+    #[arg(value_parser = bucket_name)]
     bucket: String,
     /// Purge only what was overwritten or deleted at least this long ago, such as 12h
     #[arg(long, value_name = "TIME", value_parser = age_seconds)]
@@ -184,6 +186,7 @@ fn set_window(services: &Services, args: &WindowArgs) -> Result<Report, IamError
 struct PurgeReport {
     removed: HistoryUsage,
     kept: HistoryUsage,
+    deleted_snapshots: usize,
     /// The other copies of a single key.
     remaining: Option<RemainingCopies>,
 }
@@ -192,7 +195,7 @@ impl PurgeArgs {
     fn consequence(&self) -> String {
         let bucket = &self.bucket;
         if let Some(key) = &self.key {
-            let key = key.escape_debug();
+            let key = print_key(key);
             return format!("All history of {key} in {bucket} will be lost, also from snapshots");
         }
         let age = self.older_than.map(|age| format!(" more than {} ago", print_duration(age)));
@@ -222,6 +225,7 @@ impl PurgeArgs {
                 sum.objects += part.objects;
                 sum.bytes += part.bytes;
             }
+            report.deleted_snapshots += page.deleted_snapshots;
             report.remaining = page.remaining;
             next = page.next;
         }
@@ -239,19 +243,33 @@ fn purge(services: &mut Services, target: &Target, args: &PurgeArgs) -> Result<R
     services.0.timeout = LONG_TIMEOUT;
     let mut report = with_spinner(&format!("Purging {bucket}"), || args.carry_out(services))?;
     let mut lines = vec![format!("Purged {} from the history of {bucket}.", print_usage(report.removed))];
+    if report.removed.bytes > 0 && args.key.is_none() {
+        lines.push("The drives may take a minute to show the free space.".to_owned());
+    }
+    if args.snapshots {
+        lines.push(format!("Deleted {}.", counted(report.deleted_snapshots, "snapshot", "snapshots")));
+    }
+    if args.key.is_some() && report.removed.objects == 0 {
+        lines.push("hint: --key takes one exact key, not a prefix".to_owned());
+    }
     if report.kept.objects > 0 {
         lines.push(format!("Snapshots, backups or the window still hold {}.", print_usage(report.kept)));
         if !args.snapshots && args.older_than.is_none() && args.key.is_none() {
-            lines.push("hint: --snapshots also deletes the snapshots".to_owned());
+            lines.push(
+                "hint: --snapshots also deletes the bucket's snapshots, but not that of a running backup"
+                    .to_owned(),
+            );
         }
     }
     let mut has_problem = args.key.is_some() && report.kept.objects > 0;
     if let Some(remaining) = &mut report.remaining {
+        // Snapshots that see a live version keep showing it.
+        has_problem |= remaining.is_live;
         if remaining.is_compacting && !args.no_wait {
             match wait_for_compaction(target, bucket) {
                 Ok(()) => {
                     remaining.is_compacting = false;
-                    lines.push("The packs of the bucket are compacted.".to_owned());
+                    lines.push("No pack of the bucket holds a deleted object.".to_owned());
                 }
                 Err(error) => {
                     has_problem = true;

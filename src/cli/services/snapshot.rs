@@ -13,9 +13,9 @@ use stria_base::counted;
 
 use super::{Services, with_spinner};
 use crate::{
-    flags::Confirmation,
+    flags::{Confirmation, bucket_name},
     iam::IamError,
-    output::{Format, Report, print_time},
+    output::{Format, Report, print_key, print_time},
     table::Table,
 };
 
@@ -28,6 +28,7 @@ pub enum SnapshotVerb {
     #[command(alias = "add")]
     Create {
         /// Name of the bucket
+        #[arg(value_parser = bucket_name)]
         bucket: String,
         /// Name of the snapshot: up to 48 lower-case letters, digits and single hyphens
         name: String,
@@ -35,6 +36,7 @@ pub enum SnapshotVerb {
     /// List snapshots with their aliases, oldest first
     List {
         /// Name of the bucket [default: all buckets, which only the operator may list]
+        #[arg(value_parser = bucket_name)]
         bucket: Option<String>,
     },
     /// List the keys that have changed since a snapshot
@@ -43,6 +45,7 @@ pub enum SnapshotVerb {
     #[command(alias = "remove")]
     Delete {
         /// Name of the bucket
+        #[arg(value_parser = bucket_name)]
         bucket: String,
         /// Name of the snapshot
         name: String,
@@ -51,11 +54,15 @@ pub enum SnapshotVerb {
     },
     /// Show or change how many hourly, daily and weekly snapshots a bucket takes and keeps
     Schedule(ScheduleArgs),
+    /// Point to `stria undo`, which users expect here
+    #[command(hide = true, alias = "rollback")]
+    Restore { words: Vec<String> },
 }
 
 #[derive(Args)]
 pub struct DiffArgs {
     /// Name of the bucket
+    #[arg(value_parser = bucket_name)]
     bucket: String,
     /// Name of the snapshot
     name: String,
@@ -70,6 +77,7 @@ pub struct DiffArgs {
 #[derive(Args)]
 pub struct ScheduleArgs {
     /// Name of the bucket
+    #[arg(value_parser = bucket_name)]
     bucket: String,
     /// Take a snapshot every hour, and keep the newest N; 0 takes none
     #[arg(long, value_name = "N")]
@@ -110,6 +118,9 @@ pub fn run(verb: SnapshotVerb, services: &mut Services, format: Format) -> Resul
             Ok(Report::new(format!("Deleted the snapshot {name} of {bucket}."), done))
         }
         SnapshotVerb::Schedule(args) => schedule(services, &args),
+        SnapshotVerb::Restore { .. } => Err(IamError::Usage(
+            "another command restores snapshots\nhint: run `stria undo BUCKET --snapshot NAME`".to_owned(),
+        )),
     }
 }
 
@@ -184,7 +195,7 @@ fn diff(services: &Services, args: &DiffArgs, format: Format) -> Result<Report, 
                 report.changes.push(change);
                 continue;
             }
-            match writeln!(io::stdout(), "{word:<7} {}", change.key.escape_debug()) {
+            match writeln!(io::stdout(), "{word:<7} {}", print_key(&change.key)) {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(Report::printed()),
                 printed => printed.map_err(|error| format!("cannot print a change: {error}"))?,
             }

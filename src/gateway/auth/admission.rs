@@ -9,10 +9,10 @@ use std::{ops::Deref, rc::Rc};
 use stria_accounts::Identity;
 use stria_api::routes::{Access, Audit, MANAGE_REMOTE, PathParameters, Route};
 use stria_http::Query;
-use stria_s3::{ErrorCode, S3Error};
+use stria_s3::{ErrorCode, Op, S3Error};
 
 use super::{
-    Target, authenticate_api_call, bearer,
+    RequiredAccess, Target, authenticate_api_call, bearer,
     request::Request,
     required_access,
     services::{PeerSite, authenticate_site, check_action, check_operator, check_remote, signing_name},
@@ -87,6 +87,24 @@ pub async fn admit<'a>(
     Ok(Some(Admitted(signer)))
 }
 
+/// Authorizes a route that shows versions or history. Its key, or else its parameter `prefix`,
+/// limits what it shows, and is thus the value of `s3:prefix`.
+fn check_version_listing(
+    request: &Request<'_>,
+    (route, parameters): (&Route, &PathParameters<'_>),
+    access: RequiredAccess,
+) -> Result<(), S3Error> {
+    let prefix = super::prefix_parameter(request)?.filter(|_| route.query.contains(&"prefix"));
+    let (bucket, prefix) = (request.bucket()?, parameters.optional("key").or(prefix.as_deref()));
+    super::check_listing(request, bucket, access, prefix).map_err(|error| match error.code {
+        ErrorCode::AccessDenied => S3Error::new(
+            error.code,
+            format!("The caller needs s3:ListBucketVersions for arn:aws:s3:::{}.", bucket.name),
+        ),
+        _ => error,
+    })
+}
+
 /// Authenticates, records, admits and authorizes an anonymous `request` by its row of the route
 /// table. `request` names the bucket in the path, if it exists. Returns the request with its
 /// signer, and the site that has signed it instead.
@@ -121,11 +139,14 @@ pub async fn admit_route<'a>(
         (Access::Public, _) | (Access::Site | Access::Effects, Some(_)) => {}
         (Access::Root, None) => check_operator(&request, "do this")?,
         (Access::Remote, None) => check_remote(&request, MANAGE_REMOTE, parameters.get("remote"))?,
+        (Access::Bucket(Op::ListObjectVersions), None) => {
+            check_version_listing(&request, (route, parameters), required_access::LIST_VERSIONS)?;
+        }
         (Access::Bucket(op), None) => {
             super::check(&request, request.bucket()?, required_access::of(op), &Target::BUCKET)?;
         }
         (Access::History, None) => {
-            super::check(&request, request.bucket()?, required_access::LIST_HISTORY, &Target::BUCKET)?;
+            check_version_listing(&request, (route, parameters), required_access::LIST_HISTORY)?;
         }
         (Access::OwnBucket(action), None) => {
             let bucket = request.bucket()?;

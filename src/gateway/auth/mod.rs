@@ -237,15 +237,26 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
 /// allowed to list the requested prefix.
 fn check_events(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
     check(request, bucket, required_access::of(request.route.op()), &Target::BUCKET)?;
+    check_listing(request, bucket, required_access::LIST, prefix_parameter(request)?.as_deref())
+}
+
+fn prefix_parameter(request: &Request<'_>) -> Result<Option<String>, S3Error> {
     let prefix = request.route.query.get("prefix").map_err(|_| ErrorCode::InvalidURI)?;
-    let prefix = prefix.as_deref().map(String::from_utf8_lossy);
-    let value = prefix.as_deref().map(|prefix| (Key::Parameter("prefix"), prefix));
-    check(
-        request,
-        bucket,
-        required_access::LIST,
-        &Target { values: Some(value.as_slice()), ..Target::BUCKET },
-    )
+    Ok(prefix.map(|prefix| String::from_utf8_lossy(&prefix).into_owned()))
+}
+
+/// Authorizes a request that is no listing, but shows as much as a listing of `prefix`.
+///
+/// # Errors
+/// Those of [`check`].
+pub fn check_listing(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    access: RequiredAccess,
+    prefix: Option<&str>,
+) -> Result<(), S3Error> {
+    let value = prefix.map(|prefix| (Key::Parameter("prefix"), prefix));
+    check(request, bucket, access, &Target { values: Some(value.as_slice()), ..Target::BUCKET })
 }
 
 /// Checks that the caller's identity policies allow an action. `values` is as in [`Target`].
@@ -492,9 +503,7 @@ pub async fn look_up(
             @ (EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }),
         ) => {
             // A listing with the key as its prefix would reveal the same information.
-            let prefix = [(Key::Parameter("prefix"), target.key.unwrap_or_default())];
-            let listing = Target { values: Some(&prefix), ..Target::BUCKET };
-            check(request, bucket, required_access::LIST, &listing)?;
+            check_listing(request, bucket, required_access::LIST, Some(target.key.unwrap_or_default()))?;
             Ok(Err(error))
         }
         Err(error) => Ok(Err(error)),

@@ -31,7 +31,9 @@ use stria_meta::Bucket;
 use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
 use stria_s3::{S3Error, xml::Writer};
 use stria_services::{PinnedVersion, tiers::SourceReader};
-use stria_sse::{CHUNK_BYTES, Decryptor, Kek, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes, seal_whole};
+use stria_sse::{
+    CHUNK_BYTES, Decryptor, Kek, KeyEnvelope, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes, seal_whole,
+};
 use stria_store::NewBody;
 
 /// The number of encryption chunks that are read or written at a time.
@@ -100,6 +102,40 @@ impl OpenVersion {
     /// Starts reading the body at `index` of the version. With `kek`, it is decrypted.
     pub(super) async fn read(&self, index: usize, kek: Option<&Kek>) -> Result<BodyReader, EngineError> {
         BodyReader::open(&self.state, &self.pinned, index, kek).await
+    }
+
+    /// Reads both versions, and returns whether they have the same parts and plaintext. With SSE-C,
+    /// they must have the same data keys too.
+    pub(super) async fn has_bytes_of(&self, other: &Self) -> Result<bool, Failure> {
+        let keks = [self.server_kek().await?, other.server_kek().await?];
+        let outline = |version: &Self, kek: &Option<Kek>| {
+            let of_body = |body: &ObjectMeta| {
+                (body.size, if kek.is_some() { Box::default() } else { body.seal.clone() })
+            };
+            Vec::from_iter(version.bodies().into_iter().map(of_body))
+        };
+        let bodies = outline(self, &keks[0]);
+        if bodies != outline(other, &keks[1]) {
+            return Ok(false);
+        }
+        for index in 0..bodies.len() {
+            let mut own = self.read(index, keks[0].as_ref()).await?;
+            let mut others = other.read(index, keks[1].as_ref()).await?;
+            while let Some(chunk) = own.next().await? {
+                if chunk != others.read_exact(chunk.len()).await? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the key that decrypts the version, unless that is plain or has a client's key.
+    async fn server_kek(&self) -> Result<Option<Kek>, S3Error> {
+        match KeyEnvelope::decode(&self.meta.seal).filter(|seal| seal.method != Method::Client) {
+            Some(seal) => Kms(&self.state).kek(&seal.method, self.locator.bucket).await.map(Some),
+            None => Ok(None),
+        }
     }
 }
 

@@ -106,6 +106,36 @@ fn a_standalone_copy_expires_nothing_until_it_is_resumed() {
     wait_for("the expiry", || (head("/kept/1").send_to(port).status == 404).then_some(()));
 }
 
+#[test]
+fn older_metadata_damages_its_snapshots_and_releases_the_history_of_those_that_it_lacks() {
+    let folder = must(tempfile::tempdir());
+    let copied = Setup { is_temporary: false, ..setup(&folder.path().join("copy")) };
+    let original = server::Server::start(&folder.path().join("original"));
+    let port = original.ports.s3;
+    send(port, &put("/kept", "")).expect(200);
+    write(port, 0..1);
+    send(port, &put("/-/v1/snapshots/kept/known", "")).expect(200);
+    snapshot(&original, &folder.path().join("older"));
+    write(port, 1..2);
+    send(port, &put("/-/v1/snapshots/kept/lost", "")).expect(200);
+    send(port, &delete("/kept/0")).expect(204);
+    send(port, &delete("/kept/1")).expect(204);
+    write(port, 2..3);
+    snapshot(&original, &copied.data);
+    copy(&folder.path().join("older/meta"), &copied.data.join("meta"));
+
+    let _hosts = recover(std::slice::from_ref(&copied), &[]);
+    let port = copied.listen.port();
+    post("/-/v1/history/kept/purge?snapshots=true", "").send_to(port).expect(503);
+    run(&copied, &["cluster", "recover", "--resume"]).expect("resumed");
+    let history = || store::json_of(&send(port, &get("/-/v1/history/kept")).expect(200));
+    wait_for("the collection", || (history()["usage"]["objects"] == 1).then_some(()));
+    let doubt = copied.run(&["undo", "kept", "--snapshot=known"]).expect_err("key 2 is uncertain");
+    assert!(doubt.to_string().contains("the snapshot is damaged"), "{doubt}");
+    expect_objects(port, 0..1);
+    expect_objects(port, 2..3);
+}
+
 /// All four were refused, and the only ways out gave up drives.
 #[test]
 #[ignore = "slow: several starts of a host with four drives"]

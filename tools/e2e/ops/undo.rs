@@ -47,7 +47,7 @@ fn undo_restores_content_and_metadata_and_can_be_undone() {
             .with("x-amz-meta-a", "old")
             .with("content-type", "text/csv"));
     }
-    store.ok(tagging("/docs/a/deleted", "tagged"));
+    store.ok(tagging("/docs/a/deleted?tagging", "tagged"));
     store.ok(delete("/docs/a/was-deleted"));
     store.upload_in_parts(post("/docs/a/parts?uploads", "").with("x-amz-server-side-encryption", "AES256"));
     let keys = "from-before-versioning deleted kept relabeled was-deleted parts new ../b/outside".split(' ');

@@ -403,17 +403,32 @@ fn undo_trusts_neither_the_date_nor_the_etag_of_a_replica() {
     let subject = Subject::start();
     let store = &subject.store;
     let forge = || subject.send(new_replica(&version(present(), Lock::default()))).expect(200);
-    forge();
-    store.run("snapshot create docs one");
-    forge();
-    assert_eq!(counts(&store.json("undo docs --snapshot one")), [1, 0, 0]);
-
     store.run("history window docs 1d");
     store.ok(put("/docs/k", "genuine"));
     let time = mark_time();
     forge();
     assert_eq!(counts(&store.json(&format!("undo docs --to {time}"))), [1, 0, 0]);
     store.ok(get("/docs/k")).expect_body(b"genuine");
+
+    // These replicas have the same ETag. A copy keeps it, and is no replica.
+    let send = |content: &'static [u8]| {
+        let meta = ObjectMeta { size: 4, ..version(present(), Lock::default()) };
+        let mut request = new_replica(&meta);
+        let checksum = Hasher::of(Algorithm::Crc64Nvme, content).digest;
+        request.body.truncate(request.body.len() - checksum.as_bytes().len());
+        request.body.extend([content, checksum.as_bytes()].concat());
+        subject.send(request).expect(200);
+        store.version_of(head("/docs/k"))
+    };
+    send(b"good");
+    store.run("snapshot create docs two");
+    let forged = send(b"evil");
+    store.ok(delete("/docs/k"));
+    subject.send(post(&format!("/-/v1/revert/docs/k?versionId={forged}"), "")).expect(200);
+    for expected in [[1, 0, 0], [0, 0, 1]] {
+        assert_eq!(counts(&store.json("undo docs --snapshot two")), expected);
+        store.ok(get("/docs/k")).expect_body(b"good");
+    }
 }
 
 #[test]

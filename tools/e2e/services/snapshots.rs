@@ -231,14 +231,17 @@ fn restore_withholds_a_grant_that_the_current_object_has_too() {
 }
 
 #[test]
-fn copy_into_another_bucket_needs_the_permission_to_read_its_tags() {
-    let store = Store::start(&["--create-bucket=docs", "--create-bucket=fork"]);
+fn copy_into_another_bucket_needs_the_permission_to_read_its_tags_and_grants() {
+    let store = Store::start(&["--create-bucket=docs", "--create-bucket=fork", "--bucket-defaults=classic"]);
+    store.ok(put("/docs/granted", "old").with("x-amz-acl", "public-read"));
     store.ok(put("/docs/plain", "old"));
     store.ok(put("/docs/tagged", "old").with("x-amz-tagging", "a=b"));
     store.ok(snapshot("docs", "one"));
     let actions = r#"["s3:GetObject","s3:GetObjectVersion","s3:List*","s3:Put*"]"#;
     let key = user(&|request| store.send(request), "copier", actions);
-    store.try_run(key, "undo docs --snapshot one --into fork").expect_err("one key is refused");
+    store
+        .try_run(key, "undo docs --snapshot one --into fork --allow-wider-access")
+        .expect_err("two keys are refused");
     assert_eq!(list(&|request| store.send(request), "fork", "", 10), ["plain"]);
 }
 

@@ -211,8 +211,9 @@ routes! {
     ResyncBucket: S3 POST "/-/v1/replication/{bucket}/resync",
         Bucket(Op::PutBucketReplication), Always, () => Done;
     /// Lists the next steps of a rollback to the time `to`, in seconds since 1970, or to a
-    /// `snapshot`. With `into`, they fill another bucket, and delete nothing.
-    PlanUndo: S3 GET "/-/v1/undo/{bucket}" ? "to" & "snapshot" & "into" & "prefix" & "after" & "allow-wider-access",
+    /// `snapshot`. With `into`, they fill another bucket, and delete nothing. With `exact`,
+    /// `prefix` is a whole key.
+    PlanUndo: S3 GET "/-/v1/undo/{bucket}" ? "to" & "snapshot" & "into" & "prefix" & "exact" & "after" & "allow-wider-access",
         Bucket(Op::ListObjectVersions), Denials, () => UndoPlan;
     /// Makes a copy of a version the current object, unless that is the same already. It also needs
     /// the permissions to read the version and to write the copy. The other parameters are those of

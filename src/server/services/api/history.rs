@@ -10,8 +10,9 @@ use stria_api::{
         ScheduleSettings, SnapshotStatus, WindowSettings,
     },
 };
-use stria_base::{Amount, PgId};
+use stria_base::{Amount, PgId, reshard::Sharding};
 use stria_engine::{
+    EngineError,
     calls::List,
     history::{CollectHistory, CollectionScope},
     list::{ListKind, ListQuery},
@@ -155,7 +156,7 @@ pub(super) async fn create(request: &Request<'_>, name: &str) -> Result<Snapshot
 
 /// Returns the snapshot of `bucket` with this name.
 pub(super) fn find_snapshot<'b>(bucket: &'b Bucket, name: &str) -> Result<&'b BucketSnapshot, S3Error> {
-    let message = || format!("The bucket {} has no snapshot with this name.", bucket.name);
+    let message = || format!("The bucket {} has no snapshot {name:?}.", bucket.name);
     bucket.history().snapshot(name).ok_or_else(|| S3Error::new(ErrorCode::NoSuchSnapshot, message()))
 }
 
@@ -194,13 +195,15 @@ pub(super) async fn purge(request: &Request<'_>) -> Result<PurgePage, Failure> {
     let invalid = |after: &String| S3Error::argument("The cursor is invalid.", "after", after.as_bytes());
     let cursor = after.map(|after| PurgeCursor::parse(&after).ok_or_else(|| invalid(&after))).transpose()?;
     let Some(key) = key else {
-        if cursor.is_none() {
-            release(request, age_s, has_snapshots).await?;
-        }
+        // A purge that cannot finish must not release anything either.
+        state.pgs_of(bucket).try_for_each(|pg| check_may_collect(request, pg))?;
+        let deleted_snapshots =
+            if cursor.is_none() { release(request, age_s, has_snapshots).await? } else { 0 };
         let expired_ms =
             state.snapshot.borrow().states.history.expired_ms(bucket.bucket_id(), state.now_ms());
         let (pgs, scope) = (Vec::from_iter(state.pgs_of(bucket)), CollectionScope::ExpiredBy(expired_ms));
-        return collect_step(request, &pgs, scope, cursor.unwrap_or_default()).await;
+        let page = collect_step(request, &pgs, scope, cursor.unwrap_or_default()).await?;
+        return Ok(PurgePage { deleted_snapshots, ..page });
     };
     if key.is_empty() {
         return Err(S3Error::argument("The key is empty.", "key", b"").into());
@@ -214,18 +217,30 @@ pub(super) async fn purge(request: &Request<'_>) -> Result<PurgePage, Failure> {
 }
 
 /// Releases the history of at least this age from the window, and optionally from snapshots. The
-/// background collection would finish the purge from here.
-async fn release(request: &Request<'_>, age_s: Option<u64>, has_snapshots: bool) -> Result<(), Failure> {
+/// background collection would finish the purge from here. Returns the number of deleted snapshots.
+async fn release(request: &Request<'_>, age_s: Option<u64>, has_snapshots: bool) -> Result<usize, Failure> {
     let history = request.bucket()?.history();
     let until_ms = request.state.now_ms().saturating_sub(age_s.unwrap_or(0).saturating_mul(1000));
     let old =
         history.snapshots().filter(|it| has_snapshots && (age_s.is_none() || it.created_ms <= until_ms));
     let ids = Vec::from_iter(old.map(|snapshot| snapshot.id));
     if !ids.is_empty() {
-        change_bucket(request, BucketHistoryChange::Delete(ids)).await?;
+        change_bucket(request, BucketHistoryChange::Delete(ids.clone())).await?;
     }
     if history.window.is_some() {
         change_bucket(request, BucketHistoryChange::Purge(until_ms)).await?;
+    }
+    Ok(ids.len())
+}
+
+fn check_may_collect(request: &Request<'_>, pg: PgId) -> Result<(), Failure> {
+    let metadata = request.state.snapshot.borrow();
+    if metadata.cluster.hold.is_some() || metadata.cluster.is_deletion_paused(pg) {
+        let message = "Nothing is deleted during a hold, or until a disaster recovery has been resumed.";
+        return Err(S3Error::new(ErrorCode::ServiceUnavailable, message).into());
+    }
+    if metadata.states.sharding(request.bucket()?.bucket_id()).is_some_and(Sharding::is_changing) {
+        return Err(EngineError::Resharding.into());
     }
     Ok(())
 }
@@ -240,11 +255,7 @@ async fn collect_step(
     let (mut removed, mut kept) = (Amount::default(), Amount::default());
     let deadline_ns = state.env.mono_ns() + PURGE_STEP_NS;
     while let Some(pg) = pgs.get(cursor.pg_index).copied().filter(|_| state.env.mono_ns() < deadline_ns) {
-        let map = state.snapshot.borrow().cluster.clone();
-        if map.hold.is_some() || map.is_deletion_paused(pg) {
-            let message = "Nothing is deleted during a hold, or until a disaster recovery has been resumed.";
-            return Err(S3Error::new(ErrorCode::ServiceUnavailable, message).into());
-        }
+        check_may_collect(request, pg)?;
         let call =
             CollectHistory { pg, bucket: bucket.bucket_id(), scope: scope.clone(), cursor: cursor.row };
         let page = state.call(pg, call).await?;
@@ -255,10 +266,16 @@ async fn collect_step(
     }
     // A resharding since the request began may have moved rows out of its reach.
     if state.bucket(&bucket.name).is_some_and(|now| now.reshard != bucket.reshard) {
-        return Err(stria_engine::EngineError::Resharding.into());
+        return Err(EngineError::Resharding.into());
     }
     let next = (cursor.pg_index < pgs.len()).then(|| cursor.print());
-    Ok(PurgePage { removed: usage_of(removed), kept: usage_of(kept), next, remaining: None })
+    Ok(PurgePage {
+        removed: usage_of(removed),
+        kept: usage_of(kept),
+        deleted_snapshots: 0,
+        next,
+        remaining: None,
+    })
 }
 
 /// Has the packs of the bucket rewritten without their deleted members, and finds the other copies
@@ -269,7 +286,8 @@ async fn finish_erasure(request: &Request<'_>, pg: PgId, key: &str) -> Result<Re
     let first = state.call(pg, List { bucket: bucket.bucket_id(), pgs: vec![pg], query }).await?;
     let metadata = state.snapshot.borrow().clone();
     let map = &metadata.cluster;
-    let is_compacting = map.has_mappings() && map.body_form(bucket.bucket_id()).profile.is_some();
+    // A bucket that is no longer erasure-coded may still have packs.
+    let is_compacting = map.has_mappings();
     if is_compacting {
         let compaction = ErasureChange::compaction(map, bucket.bucket_id(), state.now_ms());
         commit(request, Command::Cluster(MapChange::Erasure(compaction))).await?;

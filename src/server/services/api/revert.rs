@@ -35,7 +35,7 @@ use crate::services::{
 };
 
 pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion, Failure> {
-    let (state, source, rollback) = (request.state, request.bucket()?, Rollback::of(request)?);
+    let (state, source, rollback) = (request.state, request.bucket()?, Rollback::of(request, Some(key))?);
     stria_s3::route::check_key(Some(key))?;
     let (bucket, past) = (&*rollback.destination, &Request { as_of: rollback.as_of, ..*request });
     let (locator, version) = (request.locator_of(bucket, key), requested_version(request)?);
@@ -48,11 +48,7 @@ pub(super) async fn revert(request: &Request<'_>, key: &str) -> Result<Reversion
     if !rollback.is_in_place {
         check_may_copy(past, &rollback, &Target { object: Some(&old.meta), ..target })?;
     }
-    // The sender of a replica chooses its ETag, which therefore proves nothing about its bytes.
-    let is_trusted = |current: &ObjectMeta| {
-        *current == old.meta || current.replication.as_ref().is_none_or(|it| it.arrival.is_none())
-    };
-    let current = current_object(request, &locator).await?.filter(is_trusted);
+    let current = current_with_bytes_of(request, &locator, &old).await?;
 
     let buckets = (source.bucket_id(), bucket);
     let mut meta = adopt(state, buckets, ObjectMeta { lock: Lock::default(), ..old.meta.clone() }).await?;
@@ -107,9 +103,13 @@ fn check_may_copy(past: &Request<'_>, rollback: &Rollback, old: &Target<'_>) -> 
     auth::check_owner_and_payer(past, source, "x-amz-expected-bucket-owner")
 }
 
-async fn current_object(
+/// Returns the current object of `locator` if it has the same bytes as `old`.
+///
+/// Equal ETags do not prove that. The sender of a replica chooses its ETag, which copies then keep.
+async fn current_with_bytes_of(
     request: &Request<'_>,
     locator: &ObjectLocator,
+    old: &OpenVersion,
 ) -> Result<Option<ObjectMeta>, EngineError> {
     let lookup = Lookup {
         locator: locator.clone(),
@@ -117,11 +117,21 @@ async fn current_object(
         body: false,
         range: ReadRange::All,
     };
-    match request.state.gateway.call(locator.pg, lookup).await {
-        Ok(current) => Ok(Some(current.meta)),
-        Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => Ok(None),
-        Err(error) => Err(error),
+    let current = match request.state.gateway.call(locator.pg, lookup).await {
+        Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => return Ok(None),
+        found => found?.meta,
+    };
+    if (current.size, current.etag) != (old.meta.size, old.meta.etag) {
+        return Ok(None);
     }
+    if current == old.meta && locator.bucket == old.locator.bucket {
+        return Ok(Some(current));
+    }
+    // An object that cannot be read is replaced, like one that differs.
+    let Ok(current) = OpenVersion::find(request.state, locator, VersionSelector::Current).await else {
+        return Ok(None);
+    };
+    Ok(matches!(current.has_bytes_of(old).await, Ok(true)).then(|| current.meta.clone()))
 }
 
 /// Removes the grants to others than the owners of the object and of `bucket`. A client may have

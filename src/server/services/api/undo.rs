@@ -16,7 +16,7 @@ use std::sync::Arc;
 use stria_api::snapshots::{UndoPlan, UndoStep};
 use stria_base::{Versioning, date::format_iso_ms, history::AsOf};
 use stria_gateway::{
-    auth::{self, Target, request::Request, required_access},
+    auth::{self, request::Request, required_access},
     conn::{failure::Failure, version_id::print_version},
 };
 use stria_meta::{
@@ -58,12 +58,13 @@ pub(super) struct Rollback {
 }
 
 impl Rollback {
-    /// Parses the parameters, and checks that the buckets allow the rollback.
-    pub(super) fn of(request: &Request<'_>) -> Result<Self, S3Error> {
+    /// Parses the parameters, and checks that the buckets allow the rollback of the keys with
+    /// `prefix`.
+    pub(super) fn of(request: &Request<'_>, prefix: Option<&str>) -> Result<Self, S3Error> {
         let bucket = request.bucket()?;
         // Even the refusals below tell something about the history.
         if parameter(request, "to")?.or(parameter(request, "snapshot")?).is_some() {
-            auth::check(request, bucket, required_access::LIST_HISTORY, &Target::BUCKET)?;
+            auth::check_listing(request, bucket, required_access::LIST_HISTORY, prefix)?;
         }
         let (as_of, coverage) = past_state(request, bucket)?;
         let into = parameter(request, "into")?.filter(|name| *name != bucket.name);
@@ -173,26 +174,39 @@ fn do_tags_grant_access(request: &Request<'_>, bucket: &Bucket) -> bool {
 }
 
 pub(super) async fn plan(request: &Request<'_>) -> Result<UndoPlan, Failure> {
-    let (bucket, rollback) = (request.bucket()?, Rollback::of(request)?);
+    let (bucket, prefix) = (request.bucket()?, parameter(request, "prefix")?);
+    let rollback = Rollback::of(request, prefix.as_deref())?;
     if rollback.as_of.is_none() {
         return Err(S3Error::argument("The time must be in seconds since 1970.", "to", b"").into());
     }
     if rollback.guards_access && do_tags_grant_access(request, &rollback.destination) {
         return Err(wider_access("Policies depend on the tags of objects, which may have changed").into());
     }
-    let page = compare(request, [rollback.as_of, None]).await?;
+    let mut page = compare(request, [rollback.as_of, None]).await?;
+    if has_flag(request, "exact") {
+        // A key precedes all others of which it is a prefix.
+        page.keys.retain(|key, _| Some(key) == prefix.as_ref());
+        page.next = None;
+    }
     // The window may have moved on or been purged meanwhile. A missing object would then be
     // deleted.
     let current = request.bucket_named(&bucket.name)?;
     let rollback = Rollback { coverage: past_state(request, &current)?.1, ..rollback };
     let key_count =
         page.keys.values().filter(|[then, _]| rollback.is_in_place || then.object().is_some()).count();
+    let is_archived = |[then, now]: &&[KeyState; 2]| {
+        let kept = then.object().zip(now.object()).filter(|(then, now)| now.is_same(then));
+        rollback.is_in_place && kept.is_some_and(|(_, now)| now.head.storage_class.is_archive())
+    };
+    let archived = page.keys.values().filter(is_archived).count() as u64;
     let steps = page.keys.into_iter().filter_map(|(key, [then, now])| rollback.step(key, then, now));
     let (steps, destination) = (Vec::from_iter(steps), &rollback.destination);
     Ok(UndoPlan {
         unchanged: key_count.saturating_sub(steps.len()) as u64,
+        archived,
         steps,
         next: page.next,
+        precedes_window: rollback.coverage == Coverage::VersionsOnly && current.history().window.is_some(),
         is_reversible: destination.settings.versioning == Versioning::Enabled
             || destination.history().window.is_some(),
     })

@@ -207,6 +207,21 @@ fn archived_object_is_readable_only_while_it_is_restored() {
 }
 
 #[test]
+fn restored_copy_expires_in_a_snapshot_too() {
+    let (store, port, _tier) = start(&["--lifecycle-day-seconds", "1"], &["GLACIER"]);
+    let content = body(MIB + 5, 1);
+    store.ok(in_class("GLACIER", put("/hot/k", content.clone())));
+    port.run_pass("hot");
+    store.send(restore("/hot/k", 3)).expect(202);
+    wait_for("the local copy", || (local_bytes(&store) > 0).then_some(()));
+    store.run("snapshot create hot one");
+    assert_eq!(store.json("undo hot --snapshot one")["archived"], 1);
+    store.ok(delete("/hot/k"));
+    wait_for("freed space", || (local_bytes(&store) == 0).then_some(()));
+    port.expect_content("/hot--one-s3alias/k", &content);
+}
+
+#[test]
 fn archived_version_is_reverted_only_after_a_restore_and_its_copy_is_readable() {
     let (store, port, _tier) = start(&[], &["GLACIER"]);
     store.ok(enable_versioning("hot"));
