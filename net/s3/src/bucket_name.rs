@@ -7,6 +7,11 @@
 /// dots in a row, no IPv4 address, none of the reserved prefixes and suffixes.
 #[must_use]
 pub fn is_valid(name: &str) -> bool {
+    const RESERVED_SUFFIXES: [&str; 5] = ["-s3alias", "--ol-s3", ".mrap", "--x-s3", "--table-s3"];
+    is_well_formed(name) && !RESERVED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+}
+
+fn is_well_formed(name: &str) -> bool {
     let bytes = name.as_bytes();
     let edge = |b: Option<&u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     (3..=63).contains(&bytes.len())
@@ -16,15 +21,12 @@ pub fn is_valid(name: &str) -> bool {
         && !name.contains("..")
         && !is_ipv4(name)
         && !["xn--", "sthree-", "amzn-s3-demo-"].iter().any(|prefix| name.starts_with(prefix))
-        && !["-s3alias", "--ol-s3", ".mrap", "--x-s3", "--table-s3"]
-            .iter()
-            .any(|suffix| name.ends_with(suffix))
 }
 
-/// Whether `name` has the form under which a snapshot is read: a valid name and `-s3alias`.
+/// Whether `name` has the form under which a snapshot is read: a name and `-s3alias`.
 #[must_use]
 pub fn is_alias(name: &str) -> bool {
-    name.strip_suffix("-s3alias").is_some_and(is_valid)
+    name.strip_suffix("-s3alias").is_some_and(is_well_formed)
 }
 
 fn is_ipv4(name: &str) -> bool {

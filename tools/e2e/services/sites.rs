@@ -277,6 +277,9 @@ fn a_bucket_is_deleted_only_if_it_is_empty_at_every_site() {
     east.send(delete("/docs")).expect_error(409, "BucketNotEmpty");
     east.ok(put("/empty", ""));
     until(&west, head("/empty"), 200);
+    west.run("snapshot create empty local");
+    east.send(delete("/empty")).expect_error(409, "BucketNotEmpty");
+    west.run("snapshot delete empty local --yes");
     west.ok(delete("/empty"));
     east.send(head("/empty")).expect(404);
     west.send(head("/empty")).expect(404);

@@ -6,7 +6,7 @@ use stria_base::{BucketId, PgId};
 use stria_engine::calls::IsEmpty;
 use stria_engine::events::{EventKind, EventSink};
 use stria_env::Env;
-use stria_meta::{Bucket, Command, ControlError, MetaError, services::ledger_name_release};
+use stria_meta::{Bucket, BucketProperty, Command, ControlError, MetaError, services::ledger_name_release};
 use stria_s3::{ErrorCode, S3Error, minio};
 
 use crate::{
@@ -28,7 +28,7 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     // Check first without blocking writes, so that a failing attempt to delete a non-empty bucket
     // does not disturb writers.
     let is_forced = ledger::is_forced_deletion(request)?;
-    if bucket.history().snapshots().next().is_some() {
+    if has_snapshot(bucket) {
         return Err(not_empty(bucket, "The bucket has snapshots. Delete them with `stria snapshot delete`."));
     }
     let is_gone = (is_forced || is_empty_everywhere(state, bucket, false).await?)
@@ -40,6 +40,9 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
         let message = "The bucket has objects, or history that its undelete window or a running backup keeps. \
                        `stria history purge` removes the history of the window.";
         return Err(not_empty(bucket, message));
+    }
+    if !is_gone && bucket.services.placement.is_some() {
+        return Err(not_empty(bucket, "Some site has objects, snapshots or history of the bucket."));
     }
     if !is_gone {
         return Err(S3Error::from(ErrorCode::BucketNotEmpty)
@@ -53,6 +56,10 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
         let _ = state.propose(release).await;
     }
     Ok(request.to.empty(204, |_| {}))
+}
+
+fn has_snapshot(bucket: &Bucket) -> bool {
+    bucket.history().snapshots().next().or(bucket.history().pending()).is_some()
 }
 
 fn not_empty(bucket: &Bucket, message: &'static str) -> Failure {
@@ -100,8 +107,16 @@ pub async fn is_empty_everywhere(
     Ok(false)
 }
 
-/// Whether no shard has an object of the bucket.
+/// Whether the bucket has no snapshot, and no shard has an object of it or history that is needed.
 pub async fn is_empty(state: &CoreState, bucket: BucketId, is_final: bool) -> Result<bool, S3Error> {
+    if state
+        .snapshot
+        .borrow()
+        .buckets_with(BucketProperty::HistoryAndId(bucket), "")
+        .any(|it| has_snapshot(it))
+    {
+        return Ok(false);
+    }
     let pgs = (0..state.shared.pg_count).map(PgId);
     let all = state.gateway.call_each(pgs, |_| IsEmpty { bucket, is_final }).await;
     Ok(all.map_err(s3_error)?.into_iter().all(|is_empty| is_empty))
