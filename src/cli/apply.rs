@@ -65,7 +65,7 @@ pub(super) fn run(target: &Target, format: Format) -> Outcome {
         return Err("nothing is declared\nhint: set --config to a file with tables such as [[bucket]]".into());
     }
     let client = Client { api: target.client(1)?, account: None };
-    let mut failures = apply(&setup, &client);
+    let mut failures = apply(&setup, &client, Trigger::Command);
     failures.extend(check_names(&setup, &client));
     if !format.json {
         failures.iter().for_each(|failure| eprintln!("error: {}: {}", failure.subject, failure.error));
@@ -94,7 +94,7 @@ pub(super) fn at_start(config: &Config, url: &str, credentials: Credentials) -> 
     let signing = Signing { credentials, session_token: None, source: "the server's options" };
     let mut api = ApiClient::of_s3_port(url.to_owned(), true, 1).signed_by(signing);
     api.server.region.clone_from(&config.region);
-    apply(&config.setup, &Client { api, account: None })
+    apply(&config.setup, &Client { api, account: None }, Trigger::Start)
 }
 
 fn is_transient(error: &IamError) -> bool {
@@ -108,9 +108,20 @@ fn failure(kind: &str, name: &str, error: &IamError) -> SetupFailure {
     SetupFailure { subject, error: error.to_string(), is_transient: is_transient(error) }
 }
 
+/// The cause of a run.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Trigger {
+    /// The start of a server.
+    #[default]
+    Start,
+    /// `stria apply`.
+    Command,
+}
+
 /// The failures of one run.
 #[derive(Default)]
 struct ApplyProgress {
+    trigger: Trigger,
     failures: Vec<SetupFailure>,
     has_failed_restriction: bool,
 }
@@ -134,8 +145,8 @@ impl ApplyProgress {
 }
 
 /// Applies every declaration after those that it may name, and every grant after all restrictions.
-fn apply(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
-    let mut run = ApplyProgress::default();
+fn apply(setup: &Setup, client: &Client, trigger: Trigger) -> Vec<SetupFailure> {
+    let mut run = ApplyProgress { trigger, ..ApplyProgress::default() };
     let mut widened_policies = Vec::new();
     for DeclaredPolicy { name, document, .. } in &setup.policy {
         let document = document.as_deref().unwrap_or_default();

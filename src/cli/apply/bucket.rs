@@ -218,7 +218,7 @@ impl<'a> OwnedBucket<'a> {
             let put = Request::new("PUT", "/minio/admin/v3/set-bucket-quota").query("bucket", &bucket.name);
             run.record("bucket", &bucket.name, false, send(client, put.body(quota)));
         }
-        run.record("bucket", &bucket.name, false, history::apply_window(client, bucket));
+        run.record("bucket", &bucket.name, false, history::apply_window(client, bucket, run.trigger));
         run.record("bucket", &bucket.name, false, history::apply_schedule(client, bucket));
         grants
     }

@@ -40,16 +40,19 @@ fn snapshot_names(store: &Store, line: &str) -> Vec<String> {
     list["snapshots"].as_array().expect("a list").iter().map(name).collect()
 }
 
-/// Runs the command that the output of `stria undo` suggests for taking it back.
-fn reverse(store: &Store, output: &str) {
-    let line = output.lines().find_map(|line| line.strip_prefix("To undo that: stria ")).expect(output);
-    store.run(&line.replace('\'', ""));
+/// Returns the command that the output of `stria undo` suggests for taking it back.
+fn reversal(output: &str) -> String {
+    let line = output.lines().find_map(|line| line.strip_prefix("To undo this run: stria ")).expect(output);
+    line.replace('\'', "")
 }
 
 #[test]
 fn snapshots_are_taken_compared_and_deleted() {
     let store = Store::start(&["--create-bucket=docs"]);
     write(&store, &["a/changed", "a/deleted", "a/kept", "b/changed"], "old");
+    store.run("snapshot create docs x-s3");
+    assert_eq!(contents(&store, "docs--x-s3-s3alias").len(), 4, "no bucket may be called docs--x-s3");
+    store.run("snapshot delete docs x-s3 --yes");
     expect_text(&store.run("snapshot create docs one"), "aws s3 ls s3://docs--one-s3alias/");
     expect_text(&refusal(&store, "snapshot create docs one"), "already");
     write(&store, &["a/added", "a/changed", "b/changed"], "newer");
@@ -100,9 +103,15 @@ fn snapshot_is_restored_into_another_bucket_or_in_place_and_that_can_be_undone()
 
     expect_text(&refusal(&store, "undo docs --snapshot good --into fork"), "aws s3 mb s3://fork");
     store.ok(put("/fork", ""));
+    let report = store.json("undo docs --snapshot good --into fork --prefix b/");
+    assert_eq!((counts(&report), &report["snapshot_before"]), ([1, 0, 0], &Value::Null));
     store.ok(put("/fork/own", "own"));
-    assert_eq!(counts(&store.json("undo docs --snapshot good --into fork")), [4, 0, 0]);
+    store.ok(put("/fork/a/kept", "own"));
+    let output = store.run("undo docs --snapshot good --into fork");
     assert_eq!(contents(&store, "fork"), [&good[..], &["own=own".to_owned()]].concat());
+    store.run(&format!("{} --no-snapshot", reversal(&output)));
+    assert_eq!(contents(&store, "fork"), ["a/kept=own", "b/changed=old", "own=own"]);
+    store.run("history purge fork --snapshots --yes");
     assert_eq!(counts(&store.json("undo docs --snapshot good --dry-run")), [3, 1, 1]);
     // This user may restore objects, but may not take the snapshot that precedes that.
     let user = store.new_key("user add ann --can all:docs");
@@ -114,8 +123,23 @@ fn snapshot_is_restored_into_another_bucket_or_in_place_and_that_can_be_undone()
     assert_eq!(contents(&store, "docs"), ["a/changed=old", "a/deleted=old", "a/kept=old", "b/changed=new"]);
     assert_eq!(counts(&store.json("undo docs --snapshot good --prefix a/")), [0, 0, 3]);
     assert_eq!(snapshot_names(&store, "snapshot list").len(), 2, "only a run that changes keys leaves one");
-    reverse(&store, &output);
+    store.run(&reversal(&output));
     assert_eq!(contents(&store, "docs"), bad);
+    assert_eq!(counts(&store.json("undo docs --snapshot good --key a/changed --dry-run")), [1, 0, 0]);
+    expect_text(&refusal(&store, "undo docs --snapshot good --key a/"), "found no key a/");
+    expect_text(&refusal(&store, "undo docs --snapshot good --prefix /a"), "no key that starts with /a");
+    let limited = store.new_key("user add bob --can all:docs/b");
+    let undo = |prefix: &str| {
+        store.try_run(limited, &format!("undo docs --snapshot good --no-snapshot --prefix={prefix}"))
+    };
+    ["", "a/"]
+        .map(undo)
+        .into_iter()
+        .for_each(|refused| expect_text(&refused.unwrap_err(), "s3:ListBucketVersions"));
+    let outside = post("/-/v1/revert/docs/a/absent?snapshot=good&prefix=b/", "");
+    store.send(outside.by(limited.0, limited.1)).expect(403);
+    store.send(get("/-/v1/history/docs?prefix=b/").by(limited.0, limited.1)).expect(403);
+    expect_text(&undo("b/").expect("it may list this prefix"), "1 restored");
     store.try_run(user, "undo docs --snapshot good --no-snapshot").expect("it needs no snapshot");
     assert_eq!(contents(&store, "docs"), good);
 }
@@ -138,7 +162,7 @@ fn window_undeletes_without_versioning_and_withholds_grants() {
     get("/docs/public").send_anonymously_to(store.ports.s3).expect(403);
     assert_eq!(store.json(&format!("undo docs --to {time} --allow-wider-access"))["withheld_grants"], 0);
     get("/docs/public").send_anonymously_to(store.ports.s3).expect(200).expect_body(b"old");
-    reverse(&store, &output);
+    store.run(&reversal(&output));
     assert_eq!(contents(&store, "docs"), bad);
     assert!(snapshot_names(&store, "snapshot list docs").is_empty());
 }
@@ -166,7 +190,14 @@ fn history_is_shortened_and_purged_only_with_confirmation() {
         json!({"seconds": 3600, "evicts_when_full": true})
     );
 
+    write(&store, &["live"], "secret");
+    let unfinished = must(store.command(ROOT, "history purge docs --key live --yes --no-wait").output());
+    assert_eq!(unfinished.status.code(), Some(3), "the key has not been deleted");
+    store.ok(delete("/docs/live"));
+    store.run("history purge docs --key live --yes --no-wait");
+    store.run("bucket erasure docs --profile off");
     let output = store.run("history purge docs --key erased --yes");
+    expect_text(&output, "No pack of the bucket holds");
     expect_text(&output, "Purged 2 objects (6 B)");
     expect_text(&output, "backups keep it");
     assert_eq!(contents(&store, "docs--one-s3alias"), ["held=old"]);
@@ -174,7 +205,7 @@ fn history_is_shortened_and_purged_only_with_confirmation() {
     assert_eq!(status()["usage"]["objects"], 2);
     assert_eq!(store.json("history purge docs --yes")["kept"]["objects"], 1);
     assert_eq!(status()["usage"]["objects"], 1);
-    store.run("history purge docs --snapshots --yes");
+    expect_text(&store.run("history purge s3://docs --snapshots --yes"), "Deleted 1 snapshot.");
     assert_eq!((&status()["usage"]["objects"], &status()["snapshots"]), (&json!(0), &json!([])));
     assert_eq!(contents(&store, "docs"), ["held=new"]);
 }
@@ -190,7 +221,7 @@ fn windows_and_schedules_follow_their_declarations() {
     fs::write(&file, declared).expect("written");
     store.setup = store.setup.clone().with_env("STRIA_CONFIG", file.to_str().expect("UTF-8"));
     store.restart();
-    let settings = || {
+    let settings = |store: &Store| {
         let of_bucket = |name| {
             let status = store.json(&format!("history status {name}"));
             json!([
@@ -203,17 +234,21 @@ fn windows_and_schedules_follow_their_declarations() {
         json!([store.json("history status")["default_window_s"], buckets])
     };
     let wanted = json!([86_400, [[604_800, true, 4], [0, false, 0], [86_400, false, 0]]]);
-    assert_eq!(settings(), wanted);
+    assert_eq!(settings(&store), wanted);
 
     let apply = format!("apply --config {}", file.display());
     let start = || store.json("history status docs")["window_start_ms"].as_u64().expect("a time");
     let first_start = start();
     store.run(&apply);
-    assert_eq!((settings(), start()), (wanted.clone(), first_start));
+    assert_eq!((settings(&store), start()), (wanted.clone(), first_start));
     store.run("history window --default off");
     store.run("history window docs 8d --when-full refuse");
     store.run("history window logs 1h");
+    write(&store, &["key", "key"], "text");
+    store.restart();
+    assert_eq!(settings(&store)[1][0][0], 8 * 86_400, "a start destroys no history");
+    refusal(&store, "status");
     store.run("snapshot schedule docs --off");
     store.run(&apply);
-    assert_eq!(settings(), wanted);
+    assert_eq!(settings(&store), wanted);
 }
