@@ -136,7 +136,8 @@ pub(super) fn run(target: &Target) -> Outcome {
     let buckets = usage.as_ref().filter(|_| !is_broken_pair).map(|usage| &usage.buckets);
     problems.extend(buckets.and_then(|all| reclaimable::upload_problem(all)));
     let lacks_space = lacks_space(&health, cluster.as_ref());
-    problems.extend(buckets.filter(|_| lacks_space).and_then(|all| reclaimable::history_problem(all)));
+    // It comes first, because the remedies for a lack of space include deleting objects.
+    problems.splice(..0, buckets.filter(|_| lacks_space).and_then(|all| reclaimable::history_problem(all)));
     // The free space of a cluster's volumes says little without its redundancy.
     let free_bytes = usage
         .as_ref()

@@ -136,7 +136,10 @@ fn log_full_volumes<E: Env>(store: &Store<E>, now_ns: u64, reported: &mut FullVo
     }
     let (new, again) = reported.note(&store.full_volumes(), now_ns);
     for volume in new {
-        tracing::warn!("{}; reads and deletions still work", StoreError::Full { volume });
+        tracing::warn!(
+            "{}; reads still work, and so do deletions that need no history",
+            StoreError::Full { volume }
+        );
     }
     for volume in again {
         tracing::info!("volume {} has free space again", volume.0);

@@ -3,6 +3,7 @@
 //! Every implemented operation that is subject to policies maps to an action. Source: S3 user
 //! guide, "Required permissions for Amazon S3 API operations".
 
+use stria_api::routes::{CREATE_SNAPSHOT, MANAGE_HISTORY};
 use stria_s3::{Scope, ops::OPERATIONS};
 
 /// Actions, and the operations that are permitted by them but have other names.
@@ -63,6 +64,9 @@ pub fn action(asked: &str) -> String {
 pub fn scope(wanted: &str) -> Option<Scope> {
     if wanted.eq_ignore_ascii_case(stria_iam::IMPORT_OBJECT) {
         return Some(Scope::Object);
+    }
+    if [CREATE_SNAPSHOT, MANAGE_HISTORY].iter().any(|action| wanted.eq_ignore_ascii_case(action)) {
+        return Some(Scope::Bucket);
     }
     let rows = OPERATIONS.iter().filter(|row| action(row.op.name()).eq_ignore_ascii_case(wanted));
     // Some requests about a bucket name objects in their bodies.

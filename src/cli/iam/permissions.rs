@@ -83,6 +83,11 @@ pub fn place(name: &str) -> Result<(&str, &str), String> {
     if is_pattern || bucket_name::is_valid(bucket) {
         return Ok((bucket, key));
     }
+    if bucket_name::is_alias(bucket) {
+        return Err(format!(
+            "'{bucket}' is a snapshot\nhint: the policies of its bucket apply, so name that"
+        ));
+    }
     Err(format!(
         "invalid bucket name '{bucket}'\nhint: names have 3 to 63 lowercase letters, digits, dashes and dots"
     ))

@@ -111,16 +111,16 @@ fn delete_marker(version: stria_engine::object::Version, modified_ms: u64, named
         .with_header("Last-Modified", &modified)
 }
 
+/// The message of a write that is refused for lack of space.
+pub(crate) const VOLUME_FULL: &str = "A volume is full. Delete objects, or free space on its file system. In a cluster, `stria cluster status` shows which drive is full.";
+
 /// Converts a store error to an S3 error.
 #[must_use]
 pub fn store_error(error: &StoreError) -> S3Error {
     match error {
         StoreError::NoBuffer | StoreError::RolledBack => ErrorCode::SlowDown.into(),
-        StoreError::Full { volume } => S3Error::new(
-            ErrorCode::InsufficientStorage,
-            "A volume is full. Delete objects, or free space on its file system. In a cluster, `stria cluster status` shows which drive is full.",
-        )
-        .with("Volume", volume.0.to_string().as_bytes()),
+        StoreError::Full { volume } => S3Error::new(ErrorCode::InsufficientStorage, VOLUME_FULL)
+            .with("Volume", volume.0.to_string().as_bytes()),
         StoreError::Failed => S3Error::new(
             ErrorCode::ServiceUnavailable,
             "A drive of this server has failed. Retry the request; a server with only one drive needs a restart.",

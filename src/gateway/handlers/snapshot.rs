@@ -11,7 +11,11 @@ use stria_engine::{EngineError, history::SumHistory};
 use stria_meta::{Bucket, services::resolve_alias};
 use stria_s3::{ErrorCode, Op, S3Error, bucket_name};
 
-use crate::{auth::request::Request, conn::error_map::SNAPSHOT_ID, context::CoreState};
+use crate::{
+    auth::request::Request,
+    conn::error_map::{SNAPSHOT_ID, VOLUME_FULL},
+    context::CoreState,
+};
 
 /// The least time between two sums of history for the refusals of one core, in nanoseconds.
 const SUM_INTERVAL_NS: u64 = 100_000_000;
@@ -78,13 +82,7 @@ pub(super) async fn explain_lack_of_space(request: &Request<'_>, error: S3Error)
         (metadata.states.history.covers(id), metadata.history.is_used())
     };
     let mut note = match error.code {
-        _ if is_covered => {
-            format!(
-                "{} `stria history purge {}` frees it.",
-                describe_history(request, bucket).await,
-                bucket.name
-            )
-        }
+        _ if is_covered => format!("{} See `stria history status`.", describe_history(request, bucket).await),
         ErrorCode::InsufficientStorage if is_used => {
             "Undelete windows and snapshots also hold space: see `stria history status`.".to_owned()
         }
@@ -97,7 +95,12 @@ pub(super) async fn explain_lack_of_space(request: &Request<'_>, error: S3Error)
         Some(None) => note = format!("It may be that of a running backup. {note}"),
         _ => {}
     }
-    S3Error { message: Some(format!("{} {note}", error.message()).into()), ..error }
+    let message = match error.message() {
+        // Its usual advice is to delete objects, which would free nothing here.
+        VOLUME_FULL if is_covered => "A volume is full, and deleted objects would stay as history.",
+        message => message,
+    };
+    S3Error { message: Some(format!("{message} {note}").into()), ..error }
 }
 
 async fn describe_history(request: &Request<'_>, bucket: &Bucket) -> String {
