@@ -105,7 +105,7 @@ describe("history in the console", { timeout: 600_000 }, () => {
     await root.click("Restore index");
     await previewAndConfirm({}, "This restores 1 object and deletes 0 objects");
     await root.click("Restore css");
-    await previewAndConfirm({}, "This restores 1 object and deletes 1 object");
+    await previewAndConfirm({}, "Delete css/added.css");
     assert.deepEqual(await contentsOf(), { ...ORIGINAL, "index.bak": "bad" });
   });
 

@@ -227,9 +227,12 @@ export class ObjectBrowser {
       ["Modified", (row) => time(row.modified), "number optional"],
       ["", this.snapshot?.controls ?? ((row) => this.controlsCell(row)), "controls"],
     ];
+    const advice = this.showsDeleted
+      ? "Only versions are shown. Choose Undo changes to get back what an undelete window keeps."
+      : "Drop files or folders on this page, or choose Upload.";
     const emptyFolder = this.snapshot
       ? empty("folder", "The snapshot has nothing here")
-      : empty("upload", "Nothing here yet", "Drop files or folders on this page, or choose Upload.");
+      : empty("upload", "Nothing here yet", advice);
     const nothing = this.prefix === this.folder ? emptyFolder : empty("search", "No name starts with this prefix");
     const more =
       this.next &&

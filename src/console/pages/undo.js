@@ -13,8 +13,8 @@ import { nowMs } from "../lib/session.js";
 import { actions, button, notice, toast } from "../lib/widgets.js";
 
 const CONCURRENCY = 6;
-/** The most keys with an uncertain state that the preview names. */
-const DOUBTS_MAX = 10;
+/** The most changed keys that the preview names, and the most with an uncertain state. */
+const NAMED_KEYS_MAX = 10;
 
 const destinationOf = ({ bucket, into }) => into ?? bucket;
 
@@ -29,13 +29,8 @@ async function* listPlan(task) {
   const { bucket, prefix, isOneKey } = task;
   let after;
   do {
-    const query = { ...commonQuery(task), prefix, after };
+    const query = { ...commonQuery(task), prefix, exact: isOneKey ? "true" : undefined, after };
     const plan = await services("GET", "/-/v1/undo/{bucket}", { params: { bucket }, query });
-    if (isOneKey && plan.steps.length + plan.unchanged > 0) {
-      // A key comes before all others of which it is a prefix.
-      yield { ...plan, unchanged: 0, steps: plan.steps.filter(({ key }) => key === prefix) };
-      return;
-    }
     yield plan;
     after = plan.next;
   } while (after);
@@ -57,8 +52,8 @@ async function undoKey(task, { key, version_id: versionId, deletes }) {
 /** Rolls back all keys and counts them. It shows its progress in `status`, and stops if that is closed. */
 async function undo(task, status) {
   const counts = { restored: 0, deleted: 0, unchanged: 0, uncertain: 0, withheld: 0 };
-  const doubts = [];
-  let isReversible = true;
+  const [changes, doubts] = [[], []];
+  let [isReversible, precedesWindow] = [true, false];
   const advance = (counter, keys) => {
     if (!status.isConnected) throw new Error("The rollback was stopped.");
     counts[counter] += keys;
@@ -67,6 +62,7 @@ async function undo(task, status) {
   async function* listSteps() {
     for await (const plan of listPlan(task)) {
       isReversible &&= plan.is_reversible;
+      precedesWindow ||= plan.precedes_window;
       advance("unchanged", plan.unchanged);
       yield* plan.steps;
     }
@@ -78,13 +74,20 @@ async function undo(task, status) {
         throw new Error(`${step.key}: ${error.message}`);
       });
       for (const counter of counters) advance(counter, 1);
+      if (counters[0] !== "unchanged" && changes.length < NAMED_KEYS_MAX) changes.push(step);
       if (!step.doubt) continue;
       counts.uncertain += 1;
-      if (doubts.length < DOUBTS_MAX) doubts.push(`${step.key}: ${step.doubt}.`);
+      if (doubts.length < NAMED_KEYS_MAX) doubts.push(`${step.key}: ${step.doubt}.`);
     }
   };
   await Promise.all(Array.from({ length: CONCURRENCY }, work));
-  return { ...counts, doubts, isReversible };
+  return { ...counts, changes, doubts, isReversible, precedesWindow };
+}
+
+function changeList(changes, total) {
+  const sorted = changes.toSorted((one, other) => (one.key < other.key ? -1 : 1));
+  const items = sorted.map(({ key, deletes }) => h("li", deletes ? "Delete " : "Restore ", h("code", key)));
+  return h("ul", items, total > changes.length && h("li", `and ${count(total - changes.length, "other key")}`));
 }
 
 function doubtNotice(uncertain, doubts) {
@@ -107,7 +110,8 @@ function reportUndo(title, { withheld }) {
   openDialog(title, (close) => [withheldNotice(withheld), actions(button("Done", close, { kind: "primary" }))]);
 }
 
-function confirmUndo(task, { restored, deleted, uncertain, withheld, doubts, isReversible }, reload) {
+function confirmUndo(task, preview, reload) {
+  const { restored, deleted, uncertain, withheld, changes, doubts, isReversible, precedesWindow } = preview;
   const { snapshot } = task;
   if (restored + deleted + uncertain === 0) {
     return toast(snapshot ? "Nothing differs from the snapshot." : "Nothing has changed since that time.");
@@ -133,6 +137,8 @@ function confirmUndo(task, { restored, deleted, uncertain, withheld, doubts, isR
   const safetyHint = `The snapshot ${safetyName} keeps what this replaces or deletes, which is otherwise lost.`;
   confirmDialog(
     { title, text, label, submit, then: (counts) => reportUndo(done, counts) },
+    changeList(changes, restored + deleted),
+    precedesWindow && notice("warning", "That time precedes the undelete window, so only existing versions count."),
     uncertain > 0 && doubtNotice(uncertain, doubts),
     withheld > 0 && withheldNotice(withheld),
     !isReversible && checkbox("takesSnapshot", "Take a snapshot first", true, safetyHint),
