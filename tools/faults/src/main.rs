@@ -29,6 +29,7 @@ mod scale;
 mod scaling;
 mod server;
 mod slow_start;
+mod snapshots;
 mod worker;
 
 use std::{
@@ -78,6 +79,7 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
                       measure start time and CPU per operation of the store in --data, filled by examples/fill.rs
   scaling [--quick] [--dimensions A,B] [--probes A,B] [--part I/N] [--table FILE] [--output DIR]
                       count the cost of requests and jobs at two sizes of each dimension, and check its growth
+  snapshots           measure snapshots and undelete windows on one drive, six drives and three hosts
   churn [--seconds N] [--rate OPS]
                       overwrite and delete at 80 % full; measure space, write amplification and latency
   soak [--seconds N] [--objects N] [--large-bytes SIZE] [--fault-interval SECONDS] [--rate OPS] [--memory SIZE]
@@ -123,6 +125,7 @@ fn main() -> ExitCode {
         "limits" => limits::run(&options),
         "scale" => scale::run(&options),
         "scaling" => scaling::run(&options),
+        "snapshots" => snapshots::run(&options),
         "overload" => overload::run(&options),
         "nvme" => nvme::run(&options),
         "devices" => devices::run(&options),

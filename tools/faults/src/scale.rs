@@ -1,5 +1,5 @@
-//! `scale` measures a store with many objects: how long it takes to start, and how much CPU time
-//! each operation on a random key takes.
+//! `scale` measures a store with many objects: how long it takes to start and to take a snapshot,
+//! and how much CPU time each operation on a random key takes.
 //!
 //! Invariant: objects are only read and overwritten, so that the same store can be measured again.
 //! It was filled by `examples/fill.rs`, which makes the keys and bodies of `stria bench`.
@@ -49,6 +49,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     }
     println!("scale: RSS {} MiB, peak {} MiB", rss(&server), server.status_kib("VmHWM") / 1024);
     print_index_metrics(&setup)?;
+    crate::snapshots::report_creation(setup.listen, options.objects, options.object_bytes)?;
     let begun = Instant::now();
     server.stop()?;
     println!("scale: the stop took {} ms", begun.elapsed().as_millis());
