@@ -122,7 +122,7 @@ struct KindScan<'r> {
     examined: usize,
     bytes: usize,
     /// The rows below this key are of no interest.
-    skip_to: Vec<u8>,
+    skip_to: Option<Vec<u8>>,
 }
 
 impl<'a, E: Env> History<'a, E> {
@@ -194,12 +194,13 @@ impl<E: Env> ViewScan<'_, E> {
         let (mut end, mut rows) = (self.end.clone(), Vec::new());
         for kind in KINDS {
             let (end, rows) = (&mut end, &mut rows);
-            let scan =
-                KindScan { kind, start: &start, end, rows, examined: 0, bytes: 0, skip_to: Vec::new() };
+            let scan = KindScan { kind, start: &start, end, rows, examined: 0, bytes: 0, skip_to: None };
             self.examined_rows += self.read_kind(scan).await?;
         }
         self.engine.history().check_not_deleted(self.bucket, self.as_of)?;
-        rows.retain(|row| row.position >= start && end.as_ref().is_none_or(|end| row.position < *end));
+        rows.sort_by(|one, other| one.position.cmp(&other.position));
+        rows.truncate(rows.partition_point(|row| end.as_ref().is_none_or(|end| row.position < *end)));
+        rows.drain(..rows.partition_point(|row| row.position < start));
         let mut rows = without_duplicates(rows);
         (self.next, self.round_rows) = (end, ROUND_ROWS_MAX.min(2 * self.round_rows));
         if self.is_newest_only {
@@ -230,9 +231,9 @@ impl<E: Env> ViewScan<'_, E> {
                 if !row_key.starts_with(&prefix) {
                     return ControlFlow::Break(());
                 }
-                if *row_key < *scan.skip_to {
+                if let Some(skip_to) = scan.skip_to.as_ref().filter(|skip_to| *row_key < ***skip_to) {
                     passed += 1;
-                    seek = (passed == ROWS_PER_SEEK).then(|| scan.skip_to.clone());
+                    seek = (passed == ROWS_PER_SEEK).then(|| skip_to.clone());
                     return if seek.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
                 }
                 passed = 0;
@@ -265,9 +266,9 @@ impl<E: Env> ViewScan<'_, E> {
         let is_visible =
             !keys::is_repetition(row_key, &head) && lifetime.is_visible(head.modified_ms, self.as_of);
         if scan.kind == RowKind::ObjectHistory {
-            scan.skip_to = self.next_candidate(&key, lifetime.removal?, is_visible);
+            scan.skip_to = Some(self.next_candidate(&key, lifetime.removal?, is_visible));
         } else if is_visible && self.is_newest_only && version_rank.is_some() {
-            scan.skip_to = keys::after_rows_of(self.bucket, scan.kind, &key);
+            scan.skip_to = Some(keys::after_rows_of(self.bucket, scan.kind, &key));
         }
         if is_visible {
             let rank = version_rank.unwrap_or(!VersionId::of_plain(head.modified_ms, Hlc(0)).0);
@@ -304,9 +305,8 @@ impl<E: Env> ViewScan<'_, E> {
     }
 }
 
-/// Sorts the rows of a round, and keeps one of those that collide.
-fn without_duplicates(mut rows: Vec<VisibleRow>) -> Vec<VisibleRow> {
-    rows.sort_by(|one, other| one.position.cmp(&other.position));
+/// Keeps one of those sorted rows of a round that collide.
+fn without_duplicates(rows: Vec<VisibleRow>) -> Vec<VisibleRow> {
     let mut unique: Vec<VisibleRow> = Vec::with_capacity(rows.len());
     let mut null_at = None;
     for row in rows {
