@@ -128,7 +128,8 @@ fn report_reads(server: &Server) -> io::Result<()> {
             let ratio = median_ratio(|| Ok(read(&alias, operation)? / read(BENCH_BUCKET, operation)?))?;
             println!("  {name} of a snapshot, {state}: {ratio:.2} times the median latency of a live one");
         }
-        fill(address, OBJECTS, OBJECT_BYTES)?;
+        let overwrite = S3Workload::new(Operation::Put, OBJECT_BYTES, Some(OBJECTS), CONNECTIONS);
+        measure(address, S3Workload { is_single_pass: true, ..overwrite }, 60 * ROUND, &[])?;
     }
     send(address, "DELETE", &snapshot_path("read"), b"")
 }
@@ -157,7 +158,8 @@ fn report_large_deletion(setup: &Setup) -> io::Result<()> {
         setup.hosts().iter().map(of_host).sum()
     };
     set_window(setup.listen, 3600)?;
-    fill(setup.listen, 1, 1 << 30)?;
+    let overwrite = S3Workload::new(Operation::Put, 1 << 30, Some(1), 1);
+    measure(setup.listen, S3Workload { is_single_pass: true, ..overwrite }, 600 * ROUND, &[])?;
     let before = written()?;
     send(setup.listen, "DELETE", &format!("/{BENCH_BUCKET}/{}", s3::object_key("", 0)), b"")?;
     println!("  deleting 1 GiB into the window: {:.0} KiB read and written", (written()? - before) / 1024.0);
