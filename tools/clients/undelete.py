@@ -47,10 +47,9 @@ def main():
         check("statuses of the uploads", set(pool.map(put_small, range(OBJECTS - len(sized)))), {200})
     before = listing()
     check("objects", len(before), OBJECTS)
-    # The time is given in whole seconds.
-    time.sleep(1)
     moment = datetime.datetime.now(datetime.timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
-    time.sleep(0.1)
+    # A deletion in the same second would count as earlier.
+    time.sleep(1)
 
     aws("s3", "rm", "--recursive", "--only-show-errors", f"s3://{BUCKET}")
     check("objects after rm", listing(), set())
