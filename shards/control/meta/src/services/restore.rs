@@ -14,6 +14,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use stria_accounts::SecretDecryptor;
 use stria_base::SharedMap;
+use stria_base::reshard::ReshardPhase;
 use stria_bucket::outbox::ChangeFeed;
 
 use super::{ServiceChange, Services};
@@ -195,6 +196,11 @@ fn with_exported(state: &Snapshot, text: &str, compile: Compile) -> Option<Snaps
         // A new id makes the cursors of the original's feed invalid.
         let feed = record.services.change_feed.map(|feed| ChangeFeed { id: next.epoch, ..feed });
         (record.is_deleting, record.services.change_feed) = (false, feed);
+        // A bucket that was being resharded is restored without rows, so none is left to move.
+        if let Some(reshard) = &mut record.reshard {
+            reshard.phase = ReshardPhase::Idle;
+            reshard.pending.clear();
+        }
         // A backup reads a version and its job at different times, so it may have only the version.
         if record.services.scans.existing > 0 || !bucket.settings.replication.is_empty() {
             record.services.scans.existing = next.epoch;
@@ -207,6 +213,8 @@ fn with_exported(state: &Snapshot, text: &str, compile: Compile) -> Option<Snaps
 
 #[cfg(test)]
 mod tests {
+    use stria_base::reshard::{Reshard, Sharding};
+
     use super::*;
     use crate::{MetaStore, services::Remote};
 
@@ -240,6 +248,23 @@ mod tests {
         assert!(state.buckets == original.buckets && state.epoch > original.epoch);
         assert!(state.services.remote_by_id(original.epoch).unwrap().is_paused);
         assert!(apply(&state, begin("one")).is_err() && apply(&state, Command::create("c", "o")).is_ok());
+    }
+
+    #[test]
+    fn a_restored_bucket_is_not_being_resharded() {
+        let mut original = apply(&Snapshot::default(), Command::create("b", "o")).unwrap();
+        let bucket = original.buckets["b"].clone();
+        let reshard =
+            Some(Reshard { attempt: 1, target: 8, phase: ReshardPhase::Copying, pending: [0].into() });
+        original.put_bucket(bucket.with_record(BucketRecord { reshard, ..bucket.record().clone() }));
+        let is_changing =
+            |state: &Snapshot| state.states.sharding(bucket.bucket_id()).is_some_and(Sharding::is_changing);
+        assert!(is_changing(&original));
+        let changes =
+            [begin("one"), RestoreChange::Stage(0, export_for_backup(&original)), RestoreChange::Finish];
+        let restored =
+            changes.into_iter().fold(Snapshot::default(), |state, change| apply(&state, change).unwrap());
+        assert!(!is_changing(&restored));
     }
 
     #[test]
