@@ -152,7 +152,11 @@ describe("history in the console", { timeout: 600_000 }, () => {
     await root.see("Shorten the undelete window?");
     assert.equal((await historyOf(Bucket)).window.seconds, 7 * 86_400);
     await root.submit();
-    await root.save("Schedule", { Daily: "7" });
+    await root.save("Schedule", { Daily: "9" });
+    await root.fill({ Daily: "7" });
+    await root.click("Save", root.card("Schedule"));
+    await root.see("Keep fewer snapshots?");
+    await root.submit();
     const { window, schedule, snapshots } = await historyOf(Bucket);
     const names = snapshots.filter((snapshot) => !snapshot.is_scheduled).map(({ name }) => name);
     assert.deepEqual([window.seconds, schedule, names], [5400, { hourly: 0, daily: 7, weekly: 0 }, ["good", "shared"]]);

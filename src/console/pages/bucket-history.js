@@ -120,15 +120,23 @@ function windowForm({ bucket, window }, reload) {
 
 /** @param {Schemas["HistoryStatus"]} history */
 function scheduleForm({ bucket, schedule }, reload) {
-  const submit = async (values) => {
+  const submit = (values) => {
     const json = Object.fromEntries(Object.keys(PERIODS).map((period) => [period, Number(values[period])]));
-    await services("PUT", "/-/v1/history/{bucket}/schedule", { params: { bucket }, json });
-    await reload();
+    const save = async () => {
+      await services("PUT", "/-/v1/history/{bucket}/schedule", { params: { bucket }, json });
+      toast("Schedule saved");
+      await reload();
+    };
+    // A period that ends keeps its snapshots.
+    const isLower = (period) => json[period] > 0 && json[period] < schedule[period];
+    if (!Object.keys(PERIODS).some(isLower)) return save();
+    const text = "The next scheduled snapshot removes the oldest ones permanently, if there are more than the new count.";
+    confirmDialog({ title: "Keep fewer snapshots?", text, label: "Keep fewer", submit: save });
   };
   const fields = Object.entries(PERIODS).map(([period, label]) =>
     field(period, label, { type: "number", min: 0, max: 256, placeholder: "None", value: schedule[period] || "" }),
   );
-  return form({ submit, done: "Schedule saved" }, fieldRow(fields));
+  return form({ submit }, fieldRow(fields));
 }
 
 export function bucketHistoryPage({ path: [bucket] }) {

@@ -51,7 +51,7 @@ async function undoKey(task, { key, version_id: versionId, deletes }) {
 
 /** Rolls back all keys and counts them. It shows its progress in `status`, and stops if that is closed. */
 async function undo(task, status) {
-  const counts = { restored: 0, deleted: 0, unchanged: 0, uncertain: 0, withheld: 0 };
+  const counts = { restored: 0, deleted: 0, unchanged: 0, uncertain: 0, withheld: 0, archived: 0 };
   const [changes, doubts] = [[], []];
   let [isReversible, precedesWindow] = [true, false];
   const advance = (counter, keys) => {
@@ -63,6 +63,7 @@ async function undo(task, status) {
     for await (const plan of listPlan(task)) {
       isReversible &&= plan.is_reversible;
       precedesWindow ||= plan.precedes_window;
+      counts.archived += plan.archived;
       advance("unchanged", plan.unchanged);
       yield* plan.steps;
     }
@@ -103,17 +104,28 @@ function withheldNotice(withheld) {
   return notice("warning", text);
 }
 
+function archivedNotice(archived) {
+  const text = `A rollback does not undo archiving, which affects ${count(archived, "unchanged object")}.`;
+  return notice("warning", text);
+}
+
 const statusLine = () => h("p.muted", { role: "status" });
+
+function showNotice(title, content) {
+  openDialog(title, (close) => [content, actions(button("Done", close, { kind: "primary" }))]);
+}
 
 function reportUndo(title, { withheld }) {
   if (withheld === 0) return toast(title);
-  openDialog(title, (close) => [withheldNotice(withheld), actions(button("Done", close, { kind: "primary" }))]);
+  showNotice(title, withheldNotice(withheld));
 }
 
 function confirmUndo(task, preview, reload) {
   const { restored, deleted, uncertain, withheld, changes, doubts, isReversible, precedesWindow } = preview;
   const { snapshot } = task;
   if (restored + deleted + uncertain === 0) {
+    if (preview.archived > 0) return showNotice("Nothing to restore", archivedNotice(preview.archived));
+    if (preview.unchanged === 0 && task.prefix) return toast(`No key starts with ${task.prefix}.`);
     return toast(snapshot ? "Nothing differs from the snapshot." : "Nothing has changed since that time.");
   }
   const [status, destination, safetyName] = [statusLine(), destinationOf(task), timedName("before-undo")];
@@ -141,6 +153,7 @@ function confirmUndo(task, preview, reload) {
     precedesWindow && notice("warning", "That time precedes the undelete window, so only existing versions count."),
     uncertain > 0 && doubtNotice(uncertain, doubts),
     withheld > 0 && withheldNotice(withheld),
+    preview.archived > 0 && archivedNotice(preview.archived),
     !isReversible && checkbox("takesSnapshot", "Take a snapshot first", true, safetyHint),
     status,
   );
