@@ -181,7 +181,7 @@ pub fn run(args: UndoArgs, target: &Target, format: Format) -> Outcome {
     let response = client.server.fetch(&args.plan_request());
     let response = response.map_err(|error| explain_refusal(&client, &args, error))?;
     let plan: UndoPlan = response.parse()?;
-    check_first_page(&args, &plan)?;
+    warn_of_mistakes(&args, &plan);
     let date = response.headers.get("date").and_then(|date| parse_http(date.as_bytes()));
     let started_s = date.unwrap_or_else(now_s);
     // The command that takes this run back.
@@ -218,14 +218,15 @@ pub fn run(args: UndoArgs, target: &Target, format: Format) -> Outcome {
     Ok(Report::new(text, &report).with_problem(report.failed + report.uncertain > 0))
 }
 
-/// Refuses a prefix or a key that selects nothing, and warns of a time that the window lacks.
-fn check_first_page(args: &UndoArgs, plan: &UndoPlan) -> Result<(), String> {
+/// Warns if the first page of the plan suggests a wrong prefix or time. A prefix without keys is no
+/// error, because an earlier run may have deleted them.
+fn warn_of_mistakes(args: &UndoArgs, plan: &UndoPlan) {
     if !args.key_prefix().is_empty() && plan.steps.is_empty() && plan.unchanged == 0 && plan.next.is_none() {
         let relation = if args.key.is_some() { "" } else { "that starts with " };
         let text = print_key(args.key_prefix());
-        return Err(format!(
-            "found no key {relation}{text}\nhint: give it without the bucket's name or a leading slash"
-        ));
+        eprintln!(
+            "warning: found no key {relation}{text}\nhint: give it without the bucket's name or a leading slash"
+        );
     }
     if plan.precedes_window {
         eprintln!(
@@ -235,7 +236,6 @@ fn check_first_page(args: &UndoArgs, plan: &UndoPlan) -> Result<(), String> {
             args.bucket
         );
     }
-    Ok(())
 }
 
 /// Adds the remedy to the error of the first page of the plan.

@@ -126,8 +126,10 @@ fn snapshot_is_restored_into_another_bucket_or_in_place_and_that_can_be_undone()
     store.run(&reversal(&output));
     assert_eq!(contents(&store, "docs"), bad);
     assert_eq!(counts(&store.json("undo docs --snapshot good --key a/changed --dry-run")), [1, 0, 0]);
-    expect_text(&refusal(&store, "undo docs --snapshot good --key a/"), "found no key a/");
-    expect_text(&refusal(&store, "undo docs --snapshot good --prefix /a"), "no key that starts with /a");
+    for selection in ["--key a/", "--prefix /a"] {
+        let output = must(store.command(ROOT, &format!("undo docs --snapshot good {selection}")).output());
+        expect_text(&String::from_utf8_lossy(&output.stderr), "warning: found no key");
+    }
     let limited = store.new_key("user add bob --can all:docs/b");
     let undo = |prefix: &str| {
         store.try_run(limited, &format!("undo docs --snapshot good --no-snapshot --prefix={prefix}"))
