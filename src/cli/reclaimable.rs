@@ -34,7 +34,7 @@ pub(super) fn history_problem(buckets: &[BucketUsage]) -> Option<Problem> {
             print_size(total),
             largest.name
         ),
-        "deleting objects frees no space while history keeps them; `stria history status` shows it, and `stria history purge` destroys it for good",
+        "deleting objects frees no space while history keeps them; `stria history status` shows it, and `stria history purge` removes it permanently",
     ))
 }
 

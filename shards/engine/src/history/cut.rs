@@ -143,7 +143,7 @@ impl<E: Env> History<'_, E> {
     }
 
     /// Returns the greatest cut that the writes and the history rows of this shard have shown. If
-    /// the metadata has been replaced by an older copy, it may lack that id for good.
+    /// the metadata has been replaced by an older copy, it may never get that id.
     #[must_use]
     pub fn greatest_cut(self) -> SnapshotId {
         self.engine.0.greatest_cut.get()
