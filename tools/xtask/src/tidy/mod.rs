@@ -52,6 +52,7 @@ pub fn run() -> ExitCode {
     complaints.extend(texts::irreversible_actions(&tree));
     complaints.extend(texts::error_codes(&tree));
     complaints.extend(texts::features(&tree));
+    complaints.extend(texts::feature_counts(&tree));
     complaints.extend(texts::dependencies(&tree));
     complaints.extend(texts::locked(&tree));
     complaints.extend(texts::readme_length(&tree));

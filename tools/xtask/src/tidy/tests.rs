@@ -152,6 +152,21 @@ fn a_feature_that_works_names_its_test() {
 }
 
 #[test]
+fn the_summary_of_the_features_counts_their_rows() {
+    let complaints = |state: &str| {
+        let summary = "| Roadmap | 2 | 1 | 0 | 1 | 0 | 0 |\n| Further ideas (U) | 1 | 0 | 0 | 0 | 1 | 0 |";
+        let rows = "| U-01 | a | not yet | |\n| API-01 | b | works | x |";
+        let page = format!("{summary}\n{rows}\n| PLC-01 | c | {state} | x |");
+        texts::feature_counts(&file("docs/reference/features.md", &page))
+    };
+    assert!(complaints("partly").is_empty());
+    assert_eq!(
+        complaints("works"),
+        ["docs/reference/features.md: the summary needs the line '| Roadmap | 2 | 2 | 0 | 0 | 0 | 0 |'"]
+    );
+}
+
+#[test]
 fn a_dependency_without_its_line_is_named() {
     let mut tree = file(
         "Cargo.toml",

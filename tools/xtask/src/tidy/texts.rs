@@ -1,6 +1,6 @@
 //! Rules on documents: what they name must exist, and the README must stay short.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Source;
 
@@ -142,38 +142,80 @@ fn is_in(source: &Source, place: &str) -> bool {
     module.is_empty() || source.path.trim_end_matches(".rs").split('/').any(|part| part == module)
 }
 
+const FEATURES_PAGE: &str = "docs/reference/features.md";
+/// The states of a feature, in the order of the summary's columns.
+const FEATURE_STATES: [&str; 5] = ["works", "differently", "partly", "not yet", "needs people"];
+
+/// A row of the feature table.
+struct Feature<'a> {
+    line: usize,
+    id: &'a str,
+    state: &'a str,
+    proof: &'a str,
+}
+
+impl Feature<'_> {
+    /// Returns the row of the summary that counts this feature.
+    fn group(&self) -> &'static str {
+        match self.id.split_once('-') {
+            Some(("P", _)) => "Other object stores (P)",
+            Some(("U", _)) => "Further ideas (U)",
+            Some(("B", _)) => "S3 clients (B)",
+            _ => "Roadmap",
+        }
+    }
+}
+
+fn feature_rows(page: &str) -> impl Iterator<Item = Feature<'_>> {
+    page.lines().zip(1..).filter_map(|(text, line)| {
+        let cells: Vec<&str> = text.split('|').map(str::trim).collect();
+        let [_, id, _, state, proof, ..] = cells[..] else { return None };
+        let (area, number) = id.split_once('-')?;
+        let is_id = area.chars().all(|c| c.is_ascii_uppercase()) && number.parse::<u16>().is_ok();
+        is_id.then_some(Feature { line, id, state, proof })
+    })
+}
+
 /// Checks docs/reference/features.md: each id is there once and has a state; a feature that works
 /// names its test.
 pub fn features(tree: &[Source]) -> Vec<String> {
-    const PAGE: &str = "docs/reference/features.md";
-    let Some(page) = text(tree, PAGE) else { return vec![format!("{PAGE} is missing")] };
+    let Some(page) = text(tree, FEATURES_PAGE) else { return vec![format!("{FEATURES_PAGE} is missing")] };
     let mut seen = BTreeSet::new();
     let mut complaints = Vec::new();
-    for (number, line) in page.lines().enumerate() {
-        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        let [_, id, _, state, proof, ..] = cells[..] else { continue };
-        let is_id = id.split_once('-').is_some_and(|(area, n)| {
-            area.chars().all(|c| c.is_ascii_uppercase())
-                && n.chars().all(|c| c.is_ascii_digit())
-                && !n.is_empty()
-        });
-        if !is_id {
-            continue;
+    for Feature { line, id, state, proof } in feature_rows(page) {
+        if !seen.insert(id) {
+            complaints.push(format!("{FEATURES_PAGE}:{line}: {id} stands twice"));
         }
-        if !seen.insert(id.to_owned()) {
-            complaints.push(format!("{PAGE}:{}: {id} stands twice", number + 1));
-        }
-        if !["works", "differently", "needs people", "partly", "not yet"].contains(&state) {
-            complaints.push(format!("{PAGE}:{}: {id} has the state '{state}'", number + 1));
+        if !FEATURE_STATES.contains(&state) {
+            complaints.push(format!("{FEATURES_PAGE}:{line}: {id} has the state '{state}'"));
         }
         if state == "works" && proof.is_empty() {
-            complaints.push(format!("{PAGE}:{}: {id} works, but names no test", number + 1));
+            complaints.push(format!("{FEATURES_PAGE}:{line}: {id} works, but names no test"));
         } else if state != "not yet" && proof.is_empty() {
-            complaints.push(format!("{PAGE}:{}: {id} does not explain its state", number + 1));
+            complaints.push(format!("{FEATURES_PAGE}:{line}: {id} does not explain its state"));
         }
     }
     if seen.is_empty() {
-        complaints.push(format!("{PAGE} has no rows"));
+        complaints.push(format!("{FEATURES_PAGE} has no rows"));
+    }
+    complaints
+}
+
+/// Checks that the summary of docs/reference/features.md counts the rows of the table. A complaint
+/// has the correct line.
+pub fn feature_counts(tree: &[Source]) -> Vec<String> {
+    let page = text(tree, FEATURES_PAGE).unwrap_or_default();
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for feature in feature_rows(page) {
+        groups.entry(feature.group()).or_default().push(feature.state);
+    }
+    let mut complaints = Vec::new();
+    for (group, states) in groups {
+        let counts = FEATURE_STATES.map(|state| states.iter().filter(|it| **it == state).count().to_string());
+        let expected = format!("| {group} | {} | {} |", states.len(), counts.join(" | "));
+        if !page.lines().any(|line| line == expected) {
+            complaints.push(format!("{FEATURES_PAGE}: the summary needs the line '{expected}'"));
+        }
     }
     complaints
 }
