@@ -515,7 +515,13 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "800",
         "Raft election timeout in milliseconds; a silent leader whose host still responds gets three times as long. Use the same on all hosts",
     ),
-    row("raft-batch", "N", Kind::Count { min: 1, max: 16 }, "16", "Maximum Raft log entries per message"),
+    row(
+        "raft-batch",
+        "N",
+        Kind::Count { min: 1, max: 16 },
+        "16",
+        "Maximum proposals per Raft log entry, and entries per message",
+    ),
     row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Address for connections from other hosts"),
     row(
         "cluster-secret-file",

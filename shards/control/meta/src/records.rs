@@ -46,7 +46,10 @@ const FORMAT_WITH_RE_FORMING: u16 = 9;
 const FORMAT_WITH_PACKS: u16 = 10;
 /// The format version of a store that has had an undelete window or a snapshot. An older reader
 /// would sweep the parts that only history rows own.
-pub(crate) const NEWEST_FORMAT: u16 = 11;
+const FORMAT_WITH_SNAPSHOTS: u16 = 11;
+/// The format version of a cluster whose log may have batches. An older reader would apply only the
+/// first proposal of each.
+pub(crate) const NEWEST_FORMAT: u16 = 12;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
@@ -86,7 +89,8 @@ pub(crate) fn header(state: &Snapshot) -> TableWrite {
     let has = |feature| !map.drives.is_empty() && map.supports(feature);
     let format = if has(Feature::ReForming) { FORMAT_WITH_RE_FORMING } else { format };
     let format = if has(Feature::Packs) { FORMAT_WITH_PACKS } else { format };
-    let format = if state.history.is_used() { NEWEST_FORMAT } else { format };
+    let format = if state.history.is_used() { FORMAT_WITH_SNAPSHOTS } else { format };
+    let format = if has(Feature::RaftBatches) { NEWEST_FORMAT } else { format };
     let header = StoreHeader { format, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
     json(Table::Header, HEADER_KEY, Some(&header))
 }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::{ClusterMap, DriveId, DriveState, MapError};
 
 /// The protocol version of release 0.1.
-const VERSION_FIRST: u16 = 31;
+const VERSION_FIRST: u16 = 32;
 /// The version of a cluster that has drives but no record of its version.
 const VERSION_UNRECORDED: u16 = 25;
 /// The oldest cluster protocol version that this binary supports.
@@ -53,6 +53,8 @@ pub enum Feature {
     ReForming,
     /// Small bodies may be members of packs.
     Packs,
+    /// An entry of the Raft log may hold several proposals.
+    RaftBatches,
     /// The rebalance rate may be half as low as otherwise. This is the gate that tests of upgrades
     /// observe; see [`acts_as_next_release`].
     TestOnly,
@@ -65,6 +67,7 @@ impl Feature {
         match self {
             Self::ReForming => 26,
             Self::Packs => 27,
+            Self::RaftBatches => 32,
             Self::TestOnly => VERSION_MAX + 1,
         }
     }

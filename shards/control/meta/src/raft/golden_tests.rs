@@ -161,6 +161,7 @@ fn raft_records_keep_their_encoding() {
     for payload in [
         r#""Blank""#,
         r#"{"Normal":{"proposer":[1,4],"sequence":5,"command":{"SkipBucketIds":{"last":3}}}}"#,
+        r#"{"Normal":{"proposer":[1,4],"sequence":5,"command":{"SkipBucketIds":{"last":3}},"others":[{"proposer":[2,1],"sequence":0,"command":{"SkipBucketIds":{"last":4}}}]}}"#,
         &format!(r#"{{"Membership":{membership}}}"#),
     ] {
         assert_round_trip::<Entry>(&format!(r#"{{"log_id":{log_id},"payload":{payload}}}"#));

@@ -5,6 +5,7 @@
 //! user of LMDB and blocks on its syncs. The caller supplies the network as a [`RaftTransport`].
 
 mod admission;
+mod batch;
 mod dedup;
 mod election;
 mod lease;
@@ -38,12 +39,12 @@ pub use tuning::RaftTuning;
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.
-    pub RaftTypes: D = Proposal, R = (), NodeId = DriveId, Node = (), AsyncRuntime = runtime::RaftRuntime
+    pub RaftTypes: D = batch::ProposalBatch, R = (), NodeId = DriveId, Node = (), AsyncRuntime = runtime::RaftRuntime
 );
 
 type Entry = openraft::Entry<RaftTypes>;
 
-/// The payload of a Raft log entry: a command and the identity used to deduplicate it.
+/// A command, and the identity used to deduplicate it.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Proposal {
     /// The drive that proposed the command, and its incarnation.

@@ -72,9 +72,12 @@ impl RaftReset {
         for entry in log.read(last.index + 1..)? {
             last = entry.log_id;
             match entry.payload {
-                EntryPayload::Normal(proposal) if dedup.insert(&proposal) => commands.push(proposal.command),
+                EntryPayload::Normal(batch) => {
+                    let new = batch.0.into_iter().filter(|proposal| dedup.insert(proposal));
+                    commands.extend(new.map(|proposal| proposal.command));
+                }
                 EntryPayload::Membership(members) => membership = members,
-                EntryPayload::Normal(_) | EntryPayload::Blank => {}
+                EntryPayload::Blank => {}
             }
         }
         Ok(Some(Self {

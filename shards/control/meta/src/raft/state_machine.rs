@@ -149,8 +149,15 @@ impl StateMachine {
             applied.last = Some(entry.log_id);
             match &entry.payload {
                 EntryPayload::Blank => {}
-                EntryPayload::Normal(proposal) if dedup.insert(proposal) => proposals.push(proposal),
-                EntryPayload::Normal(proposal) => repeated.push(proposal),
+                EntryPayload::Normal(batch) => {
+                    for proposal in &batch.0 {
+                        if dedup.insert(proposal) {
+                            proposals.push(proposal)
+                        } else {
+                            repeated.push(proposal)
+                        }
+                    }
+                }
                 EntryPayload::Membership(members) => {
                     applied.members = StoredMembership::new(Some(entry.log_id), members.clone());
                 }

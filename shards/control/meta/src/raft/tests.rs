@@ -1,5 +1,6 @@
 //! Tests of three Raft members in one process, connected by channels that can be partitioned.
 
+mod batches;
 mod forgotten_vote;
 mod long_command;
 mod one_host;

@@ -17,7 +17,8 @@ pub struct RaftTuning {
     /// within it, and a leader that is silent for three of them is replaced, unless all
     /// drives are slow.
     pub election_ms: u64,
-    /// Maximum number of log entries in one message. Sixteen entries of the largest size fill one.
+    /// Maximum number of proposals in one log entry, and of entries in one message. Sixteen full
+    /// batches fill a message.
     pub batch_entries: u64,
 }
 

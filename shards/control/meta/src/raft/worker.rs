@@ -8,7 +8,7 @@ use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
 use openraft::{ChangeMembers, Config, LogId, Raft, SnapshotPolicy, StorageHelper};
 use serde::de::DeserializeOwned;
-use stria_placement::{ClusterMap, DriveId, MapChange, SyncReport, SyncState};
+use stria_placement::{ClusterMap, DriveId, Feature, MapChange, SyncReport, SyncState};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{JoinSet, spawn_local},
@@ -19,6 +19,7 @@ use super::{
     MembershipChange, Proposal, RaftFailure, RaftMember, RaftStatus, RaftTuning, RaftTypes, StateDigests,
     TransportError,
     admission::Admission,
+    batch::{Batcher, ProposalBatch},
     election::{Elections, Eligibility},
     lease::{LEASE_EXPIRY, state_with_epoch},
     log::RaftLog,
@@ -90,6 +91,7 @@ pub(super) struct RaftWorker<T> {
     log: RaftLog,
     machine: StateMachine,
     admission: Admission,
+    batcher: Rc<Batcher>,
     recovery: Rc<MetadataRecovery>,
     elections: Elections<T>,
     transport: T,
@@ -139,11 +141,13 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let elections =
             Elections::new(raft.clone(), transport.clone(), drive.local.clone(), proposer, tuning, votes);
         let is_transferring = Cell::new(false);
+        let batcher = Batcher::new(raft.clone(), tuning);
         let worker = Rc::new(Self {
             raft,
             log,
             machine,
             admission,
+            batcher,
             recovery,
             elections,
             transport,
@@ -283,6 +287,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             }
             WorkerRequest::TransferLeadership(_done) => {
                 self.is_transferring.set(true);
+                self.batcher.flush();
                 let is_one_host = self.elections.is_one_host();
                 if super::transfer::transfer_leadership(&self.raft, &self.transport, is_one_host).await {
                     tracing::info!("transferred Raft leadership");
@@ -449,16 +454,13 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             Ok(permit) => permit,
             Err(response) => return response,
         };
-        let is_counted = permit.is_some();
-        let raft = self.raft.clone();
-        let write = async move {
-            let _permit = permit;
-            raft.client_write(proposal).await.is_ok()
-        };
-        // The entry stays in the log if its proposer gives up, so its permit must stay too.
-        let is_committed = if is_counted { spawn_local(write).await.unwrap_or(false) } else { write.await };
-        // If this drive lost leadership, the next leader may still commit the entry.
-        if is_committed { ProposeResponse::Committed } else { ProposeResponse::Unknown }
+        // A failover must not wait for the commands of clients.
+        let may_wait = !matches!(proposal.command, Command::Cluster(_))
+            && self.drive.snapshots.borrow().cluster.supports(Feature::RaftBatches);
+        match may_wait {
+            true => self.batcher.write(proposal, permit).await,
+            false => self.batcher.write_alone(proposal, permit).await,
+        }
     }
 
     /// As leader, commits the mark of this process, unless that is done. Returns `false` on error.
@@ -472,9 +474,9 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
     }
 
     /// Returns a proposal whose outcome is not awaited.
-    fn own_proposal(&self, change: MapChange) -> Proposal {
+    fn own_proposal(&self, change: MapChange) -> ProposalBatch {
         let (sequence, _) = self.machine.register_proposal();
-        Proposal { proposer: self.proposer, sequence, command: Command::Cluster(change) }
+        Proposal { proposer: self.proposer, sequence, command: Command::Cluster(change) }.into()
     }
 
     /// Waits until `audience` has `state`, or can no longer serve from an older one.
