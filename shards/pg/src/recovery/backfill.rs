@@ -525,6 +525,7 @@ impl<E: Env> Backfiller<E> {
             has_failed.set(written.is_err());
         }
         if written.is_ok() {
+            self.shard.repairs.update(|stats| stats.backfill_rows_copied += changes.len() as u64);
             written = self.shard.store().backfill_rows(run.pg, run.base, changes).await.map_err(Into::into);
         }
         self.shard.store().release_if_rejected(&written, allocated);

@@ -20,6 +20,8 @@ pub struct RepairStats {
     /// Number of rows that this shard's backfills of both kinds have examined: on their sources,
     /// here, and on the replicas that confirm deletions. The lookup of an absent row counts too.
     pub backfill_rows_examined: u64,
+    /// Number of missing or differing rows that this shard's backfills have copied.
+    pub backfill_rows_copied: u64,
     /// Number of completed comparisons of a PG's replicas, on its primary.
     pub comparisons: u64,
     /// Number of rows in which those comparisons found the replicas to differ.

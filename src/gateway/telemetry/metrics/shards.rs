@@ -40,6 +40,12 @@ const METRICS: &[Metric] = &[
         |r| r.repairs.backfill_rows_examined as f64,
     ),
     (
+        "stria_backfill_rows_copied_total",
+        "Rows that the backfills of this drive have copied, because they were missing or differed.",
+        Counter,
+        |r| r.repairs.backfill_rows_copied as f64,
+    ),
+    (
         "stria_replication_lag_records",
         "Log records of the current epoch that replicas are missing, in PGs whose primary is this drive.",
         Gauge,

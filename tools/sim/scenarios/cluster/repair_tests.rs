@@ -391,10 +391,12 @@ fn comparison_finds_one_row_among_many() {
             store.set_incomplete(pg, Some(last)).await.expect("the drives work");
         }
         remove_row(&cluster, odd, 18_000).await;
+        let copied_before = total(&cluster, odd, |stats| stats.backfill_rows_copied);
         compare_replicas(&cluster, odd);
         sleep_ms(&cluster, 10_000).await;
         assert_eq!(total(&cluster, cluster.primary(pg), |stats| stats.rows_differing), 1);
         assert_eq!(total(&cluster, odd, |stats| stats.resyncs), 1);
+        assert_eq!(total(&cluster, odd, |stats| stats.backfill_rows_copied) - copied_before, 1);
         rows::compare(&cluster, PGS).await;
     });
 }
