@@ -164,15 +164,29 @@ fn virtual_host_style_works() {
 }
 
 #[test]
-fn many_concurrent_connections_are_served() {
-    let target = bucket("many") + "/key";
-    put(&target, "x").expect(200);
-    let mut connections: Vec<Connection> = (0..400).map(|_| Connection::open()).collect();
-    for connection in &mut connections {
-        connection.write(&get(&target).bytes());
+fn a_thousand_connections_upload_at_once_and_stay_open() {
+    let folder = tempfile::tempdir().expect("a directory");
+    // With the smallest budget, one client's share has room for fewer requests.
+    let server = server::Server::start_in(server::topology(), folder.path(), &["--memory=1G"]);
+    put("/many", "").send_to(server.ports.s3).expect(200);
+    let target = |nth: usize| format!("/many/{nth}");
+    let mut uploads = Vec::new();
+    for nth in 0..1_000 {
+        let (head, body) = put(&target(nth), nth.to_string()).unsigned("expect", "100-continue").parts();
+        let mut connection = Connection::open_to(server.ports.s3);
+        connection.write(&head);
+        assert_eq!(connection.response("PUT").status, 100);
+        uploads.push((connection, body));
     }
-    for connection in &mut connections {
-        connection.response("GET").expect(200).expect_body(b"x");
+    for (connection, body) in &mut uploads {
+        connection.write(body);
+    }
+    for (nth, (connection, _)) in uploads.iter_mut().enumerate() {
+        connection.response("PUT").expect(200);
+        connection.write(&get(&target(nth)).bytes());
+    }
+    for (nth, (connection, _)) in uploads.iter_mut().enumerate() {
+        connection.response("GET").expect(200).expect_body(nth.to_string().as_bytes());
     }
 }
 
