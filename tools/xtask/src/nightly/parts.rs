@@ -276,6 +276,16 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "discovery in Kubernetes and Consul",
+        folders: &["tools/kubernetes", "tools/packaging", "Dockerfile"],
+        seconds: 180,
+        work: Work::Alone(|_| {
+            let test = ["tools/kubernetes/discovery.sh", &RELEASED.path("stria")];
+            succeeds(&mut command("tools/kubernetes/cluster.sh", &test))
+        }),
+        ..SERVER
+    },
+    Part {
         name: "AArch64 under QEMU",
         packages: &["stria", "stria-conformance"],
         folders: &["tools/packaging", "tools/conformance/cases", "Dockerfile"],
