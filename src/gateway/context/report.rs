@@ -80,7 +80,7 @@ impl CoreState {
             lifecycle: std::array::from_fn(|action| counters.lifecycle[action].get()),
             runtime: runtime.stats(),
             shards: self.open_shards().iter().map(|shard| shard.report()).collect(),
-            rings: self.gateway.ring_stats(),
+            rings: self.gateway.ring_stats(self.open_shards().iter().map(|shard| &shard.router)),
             unreachable_drives: self.unreachable_drives(),
             outbox: self.report_outbox(),
             uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),

@@ -153,12 +153,14 @@ impl<E: Env> PgClient<E> {
         }
     }
 
-    /// Returns the state of the rings over which this handle reaches the other cores.
+    /// Returns the state of the rings over which this handle and the `shards` of its core reach the
+    /// other cores.
     #[must_use]
-    pub fn ring_stats(&self) -> RingStats {
+    pub fn ring_stats<'s>(&self, shards: impl Iterator<Item = &'s Router<E>>) -> RingStats {
+        let of_shard = |router: &Router<E>| Some((router.cluster()?.drive(), router.ring_stats()));
         match &self.0 {
             PgClientKind::Shard(router) => router.ring_stats(),
-            PgClientKind::Host(host) => host.transport.ring_stats(),
+            PgClientKind::Host(host) => host.transport.ring_stats(shards.filter_map(of_shard)),
         }
     }
 

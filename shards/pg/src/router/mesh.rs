@@ -7,7 +7,7 @@ use std::{
     pin::pin,
 };
 
-use stria_base::{PgId, ShardId};
+use stria_base::{CoreId, PgId, ShardId};
 use stria_engine::{Call, Reply};
 use stria_env::{
     Env, Port,
@@ -65,19 +65,27 @@ pub enum RouterMessage {
     Stopped,
 }
 
-/// The state of the rings from one shard to all shards of the drive.
+/// The state of the rings from one shard to all shards of its drive, or from one core to all cores.
 #[derive(Clone, Debug, Default)]
 pub struct RingStats {
-    /// Number of messages in the ring to each shard.
-    pub queued: Vec<u16>,
+    /// Number of messages that wait for each shard or core.
+    pub queued: Vec<u32>,
     /// Number of attempts to send that have found a ring full.
     pub full_count: u64,
 }
 
 impl RingStats {
     pub(crate) fn of<M: Send + 'static>(port: &impl Port<M>) -> Self {
-        let queued = (0..port.endpoints()).map(|shard| port.queued(shard) as u16).collect();
+        let queued = (0..port.endpoints()).map(|shard| port.queued(shard) as u32).collect();
         Self { queued, full_count: port.full_count() }
+    }
+
+    /// Adds the rings of a shard to those of its core. Shard `n` of that drive runs on `cores[n]`.
+    pub(crate) fn add_shard(&mut self, shard: &Self, cores: &[CoreId]) {
+        for (core, queued) in cores.iter().zip(&shard.queued) {
+            self.queued[usize::from(core.0)] += queued;
+        }
+        self.full_count += shard.full_count;
     }
 }
 
@@ -267,5 +275,18 @@ impl<E: Env> ShardMesh<E> {
             }
             changed.await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{CoreId, RingStats};
+
+    #[test]
+    fn messages_between_shards_count_for_the_core_of_the_receiver() {
+        let mut core = RingStats { queued: vec![1, 0, 0, 2], full_count: 1 };
+        let shard = RingStats { queued: vec![10, 0, 30], full_count: 4 };
+        core.add_shard(&shard, &[CoreId(3), CoreId(0), CoreId(1)]);
+        assert_eq!((core.queued, core.full_count), (vec![1, 30, 0, 12], 5));
     }
 }

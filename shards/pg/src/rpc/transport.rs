@@ -177,8 +177,14 @@ impl<E: Env> Transport<E> {
         self.0.env.now() < self.0.has_clients_until.get()
     }
 
-    pub(crate) fn ring_stats(&self) -> RingStats {
-        RingStats::of(&self.0.port)
+    /// Returns the state of this core's rings, including those of its `shards` to their siblings.
+    pub(crate) fn ring_stats(&self, shards: impl Iterator<Item = (DriveId, RingStats)>) -> RingStats {
+        let mut stats = RingStats::of(&self.0.port);
+        let placements = self.0.placements.borrow();
+        for (drive, shard) in shards {
+            stats.add_shard(&shard, placements.get(&drive).map_or(&[], Vec::as_slice));
+        }
+        stats
     }
 
     pub(crate) fn process(&self) -> ProcessId {
