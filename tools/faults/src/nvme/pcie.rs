@@ -26,8 +26,12 @@ struct Backend {
     block_bytes: u32,
     /// How the banner must name the back end.
     banner: &'static str,
+    /// The device rings of each core. Polled passthrough needs a second one for its flushes.
+    rings_per_core: usize,
 }
 
+/// The cores of each server, and the CPUs of the guest.
+const CORES: usize = 2;
 const BLOCK: usize = 2;
 const SPDK: usize = 3;
 const BACKENDS: [Backend; 4] = [
@@ -37,6 +41,7 @@ const BACKENDS: [Backend; 4] = [
         driver: Driver::Interrupts,
         block_bytes: 512,
         banner: "NVMe passthrough, interrupts",
+        rings_per_core: 1,
     },
     Backend {
         name: "polled",
@@ -44,6 +49,7 @@ const BACKENDS: [Backend; 4] = [
         driver: Driver::Polled,
         block_bytes: 4096,
         banner: "NVMe passthrough, polled",
+        rings_per_core: 2,
     },
     Backend {
         name: "block",
@@ -51,6 +57,7 @@ const BACKENDS: [Backend; 4] = [
         driver: Driver::Polled,
         block_bytes: 512,
         banner: "block device, polled",
+        rings_per_core: 1,
     },
     Backend {
         name: "spdk",
@@ -58,6 +65,7 @@ const BACKENDS: [Backend; 4] = [
         driver: Driver::Spdk,
         block_bytes: 4096,
         banner: "SPDK, PCIe, polled",
+        rings_per_core: 0,
     },
 ];
 
@@ -92,6 +100,7 @@ impl Rig {
         self.bind_drivers()?;
         self.commands()?;
         self.sizes_and_deallocation()?;
+        self.queues_per_core()?;
         if !options.is_quick {
             self.resets_and_timeouts()?;
             self.io_errors()?;
@@ -110,7 +119,7 @@ impl Rig {
         for (number, Backend { device, .. }) in backends.clone() {
             self.start_server(
                 number,
-                &format!("--data /data/{number} --device {device} --cores 2 --memory 256M"),
+                &format!("--data /data/{number} --device {device} --cores {CORES} --memory 256M"),
             )?;
         }
         for (number, Backend { banner, .. }) in backends {
@@ -183,6 +192,34 @@ impl Rig {
             })
         })?;
         passed(&self.subjects, "all sizes verify after a power cut; space is deallocated");
+        Ok(())
+    }
+
+    /// Each core must have device rings of its own, and use its own queue of the controller.
+    fn queues_per_core(&mut self) -> io::Result<()> {
+        let Self { guest, subjects, .. } = self;
+        for (number, backend) in BACKENDS[..subjects.len()].iter().enumerate() {
+            // Only a device ring has 256 entries. It may have several descriptors, but one inode.
+            let rings = guest.run(&format!(
+                "for pid in $(pidof stria); do grep -q /data/{number} /proc/$pid/cmdline && \
+                 grep -ls '^SqMask:.0xff$' /proc/$pid/fdinfo/*; done | xargs -r grep -h ^ino: | sort -u"
+            ))?;
+            let count = rings.lines().filter(|line| line.starts_with("ino:")).count();
+            ensure(count == CORES * backend.rings_per_core, format!("{} has {count} rings", backend.name))?;
+        }
+        let mut interrupts = || -> io::Result<Vec<u64>> {
+            let table = guest.run("grep 'nvme0q[1-9]' /proc/interrupts")?;
+            let sum = |line: &str| line.split_whitespace().filter_map(|word| word.parse::<u64>().ok()).sum();
+            Ok(table.lines().filter(|line| line.contains("PCI-MSI")).map(sum).collect())
+        };
+        let before = interrupts()?;
+        ensure(before.len() == CORES, format!("the first drive has {} I/O queues", before.len()))?;
+        under_load(&mut subjects[..1], Errors::Forbidden, SECOND, || {
+            wait_for("completions on every queue", || {
+                Ok(interrupts()?.iter().zip(&before).all(|(now, before)| *now >= before + 50))
+            })
+        })?;
+        passed(subjects, "each core has its own rings and controller queue");
         Ok(())
     }
 
