@@ -105,8 +105,11 @@ def all_documents(owner, account):
     return {
         "CompleteMultipartUpload": [{"MultipartUpload": {"Parts": [PART]}}, *map(wrong_checksum, DIGEST_BYTES)],
         "CreateBucket": documents("CreateBucketConfiguration", {"LocationConstraint": "eu-west-1", "Tags": [TAG]}),
-        "DeleteObjects": documents("Delete", {"Quiet": False, "Objects": [{"Key": KEY, "ETag": "*"}]},
-                                   {"Objects": [{"Key": KEY, "VersionId": "null"}]}),
+        "DeleteObjects": [
+            *documents("Delete", {"Quiet": False, "Objects": [{"Key": KEY, "ETag": "*"}]},
+                       {"Objects": [{"Key": KEY, "VersionId": "null"}]}),
+            *({"Delete": {"Objects": [{"Key": KEY, **condition}]}, ERROR: "PreconditionFailed"}
+              for condition in [{"LastModifiedTime": MIDNIGHT}, {"Size": 1}])],
         "PutBucketAccelerateConfiguration": documents("AccelerateConfiguration", ENABLED),
         "PutBucketAcl": acl,
         "PutBucketAnalyticsConfiguration": documents("AnalyticsConfiguration", *(

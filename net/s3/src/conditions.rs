@@ -214,6 +214,22 @@ pub struct DeleteConditions {
 }
 
 impl DeleteConditions {
+    /// The headers with the conditions on the modification time and on the size.
+    pub const ATTRIBUTE_HEADERS: [&'static str; 2] =
+        ["x-amz-if-match-last-modified-time", "x-amz-if-match-size"];
+
+    /// Whether there is a condition on the modification time or on the size.
+    #[must_use]
+    pub const fn has_attributes(&self) -> bool {
+        self.last_modified_unix_s.is_some() || self.size_bytes.is_some()
+    }
+
+    /// Whether the outcome reveals something about the object besides its existence.
+    #[must_use]
+    pub const fn compares_object(&self) -> bool {
+        self.has_attributes() || matches!(self.if_match, Some(Tags::List(_)))
+    }
+
     /// Reads the preconditions of DeleteObject from its headers.
     ///
     /// # Errors
@@ -221,19 +237,20 @@ impl DeleteConditions {
     /// of HTTP other than If-Match.
     pub fn parse(head: &Head) -> Result<Self, S3Error> {
         refuse_any(head, &["If-None-Match", "If-Modified-Since", "If-Unmodified-Since"])?;
-        let date = match head.get("x-amz-if-match-last-modified-time") {
+        let [date_header, size_header] = Self::ATTRIBUTE_HEADERS;
+        let date = match head.get(date_header) {
             None => None,
-            Some(text) => Some(parse_http(text).ok_or_else(|| {
-                S3Error::argument("Invalid date", "x-amz-if-match-last-modified-time", text)
-            })?),
+            Some(text) => {
+                Some(parse_http(text).ok_or_else(|| S3Error::argument("Invalid date", date_header, text))?)
+            }
         };
-        let size = match head.get("x-amz-if-match-size") {
+        let size = match head.get(size_header) {
             None => None,
             Some(text) => Some(
                 std::str::from_utf8(text)
                     .ok()
                     .and_then(|text| text.parse().ok())
-                    .ok_or_else(|| S3Error::argument("Invalid size", "x-amz-if-match-size", text))?,
+                    .ok_or_else(|| S3Error::argument("Invalid size", size_header, text))?,
             ),
         };
         let if_match = head.get("if-match").map(Tags::parse);

@@ -18,6 +18,7 @@ use stria_http::{
 
 use crate::{
     ErrorCode, Op, Route, S3Error, Scope,
+    conditions::DeleteConditions,
     ops::{SubResource, SubResourceSet},
 };
 
@@ -35,7 +36,7 @@ const GUARDED_HEADERS: [&str; 8] = [
 ];
 
 /// The [`GUARDED_HEADERS`] that a handler reads.
-const IMPLEMENTED_HEADERS: [&str; 24] = [
+const IMPLEMENTED_HEADERS: [&str; 22] = [
     "x-amz-copy-source-if-match",
     "x-amz-copy-source-if-modified-since",
     "x-amz-copy-source-if-none-match",
@@ -49,8 +50,6 @@ const IMPLEMENTED_HEADERS: [&str; 24] = [
     "x-amz-grant-read-acp",
     "x-amz-grant-write",
     "x-amz-grant-write-acp",
-    "x-amz-if-match-last-modified-time",
-    "x-amz-if-match-size",
     "x-amz-object-lock-legal-hold",
     "x-amz-object-lock-mode",
     "x-amz-object-lock-retain-until-date",
@@ -117,7 +116,9 @@ pub fn check(head: &Head, route: &Route<'_>) -> Result<(), S3Error> {
     if route.op() == Op::QueryApi || head.method() == Method::Options {
         return Ok(());
     }
-    check_headers(head)?;
+    let own_headers =
+        if route.op() == Op::DeleteObject { &DeleteConditions::ATTRIBUTE_HEADERS[..] } else { &[] };
+    check_headers_besides(head, own_headers)?;
     for (name, value) in route.query.pairs().filter(|(name, _)| !name.is_empty()) {
         let name = decode(name, Plus::Space).map_err(|_| ErrorCode::InvalidURI)?;
         let is_accepted = match head.method() {
@@ -141,13 +142,21 @@ pub fn check(head: &Head, route: &Route<'_>) -> Result<(), S3Error> {
 /// # Errors
 /// `NotImplemented`, which names the header, or `InvalidArgument` for a malformed boolean.
 pub fn check_headers(head: &Head) -> Result<(), S3Error> {
+    check_headers_besides(head, &[])
+}
+
+/// Like [`check_headers`], for an operation that also implements `own_headers`.
+fn check_headers_besides(head: &Head, own_headers: &[&'static str]) -> Result<(), S3Error> {
     for (name, value) in head.headers().filter(|(name, _)| starts_with(name, "x-amz-")) {
         if let Some(known) = BOOLEAN_HEADERS.iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()))
         {
             parse_boolean(known, value)?;
         }
         if GUARDED_HEADERS.iter().any(|start| starts_with(name, start))
-            && !IMPLEMENTED_HEADERS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+            && !IMPLEMENTED_HEADERS
+                .iter()
+                .chain(own_headers)
+                .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
         {
             return Err(S3Error::from(ErrorCode::NotImplemented).with("Header", name));
         }

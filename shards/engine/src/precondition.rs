@@ -26,6 +26,30 @@ pub enum WriteCondition {
     Differs(Option<Etag>),
     /// The key has an object with this ETag, and its owner has this hash; see [`Self::same_owner`].
     MatchesOwned(Etag, u64),
+    /// The key has an object with these attributes.
+    MatchesAttributes(ExpectedAttributes),
+}
+
+/// The attributes that an object must have. `None` admits any value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedAttributes {
+    /// The ETag.
+    pub etag: Option<Etag>,
+    /// The size that clients see.
+    pub size_bytes: Option<u64>,
+    /// The modification time in whole seconds, as in the header `Last-Modified`.
+    pub modified_unix_s: Option<u64>,
+    /// The hash of the owner, which [`WriteCondition::with_owner_of`] sets.
+    pub owner_hash: Option<u64>,
+}
+
+impl ExpectedAttributes {
+    fn matches(self, meta: &ObjectMeta) -> bool {
+        self.etag.is_none_or(|etag| etag == meta.etag)
+            && self.size_bytes.is_none_or(|size| size == meta.size)
+            && self.modified_unix_s.is_none_or(|seconds| seconds == meta.modified_ms / 1000)
+            && self.owner_hash.is_none_or(|hash| hash == owner_hash(meta))
+    }
 }
 
 fn owner_hash(meta: &ObjectMeta) -> u64 {
@@ -40,6 +64,20 @@ impl WriteCondition {
         Self::MatchesOwned(meta.etag, owner_hash(meta))
     }
 
+    /// Narrows a condition that `meta` fulfils to objects with the ETag and the owner of `meta`.
+    #[must_use]
+    pub fn with_owner_of(self, meta: &ObjectMeta) -> Self {
+        match self {
+            // The same content may be written again at another time.
+            Self::MatchesAttributes(expected) => Self::MatchesAttributes(ExpectedAttributes {
+                etag: Some(meta.etag),
+                owner_hash: Some(owner_hash(meta)),
+                ..expected
+            }),
+            _ => Self::same_owner(meta),
+        }
+    }
+
     /// Evaluates the condition against the key's newest object; `None` when the key has no object.
     ///
     /// # Errors
@@ -47,14 +85,20 @@ impl WriteCondition {
     pub fn evaluate(self, newest: Option<&ObjectMeta>) -> Result<(), EngineError> {
         match (self, newest.map(|meta| meta.etag)) {
             (Self::MatchesOwned(..), Some(_)) if newest.map(Self::same_owner) == Some(self) => Ok(()),
+            (Self::MatchesAttributes(expected), _) if newest.is_some_and(|meta| expected.matches(meta)) => {
+                Ok(())
+            }
             (Self::Always, _) | (Self::Absent | Self::Differs(_), None) | (Self::Present, Some(_)) => Ok(()),
             (Self::Differs(excluded), Some(found)) if excluded != Some(found) => Ok(()),
             (Self::Absent | Self::Differs(_), Some(_)) => {
                 Err(EngineError::PreconditionFailed { condition: "If-None-Match" })
             }
-            (Self::Present | Self::Matches(_) | Self::MatchesOwned(..), None) => Err(EngineError::NoSuchKey),
+            (
+                Self::Present | Self::Matches(_) | Self::MatchesOwned(..) | Self::MatchesAttributes(_),
+                None,
+            ) => Err(EngineError::NoSuchKey),
             (Self::Matches(wanted), Some(found)) if wanted == Some(found) => Ok(()),
-            (Self::Matches(_) | Self::MatchesOwned(..), Some(_)) => {
+            (Self::Matches(_) | Self::MatchesOwned(..) | Self::MatchesAttributes(_), Some(_)) => {
                 Err(EngineError::PreconditionFailed { condition: "If-Match" })
             }
         }
@@ -89,7 +133,9 @@ impl WriteCondition {
         let condition = match self {
             Self::Always => return Ok(()),
             Self::Absent | Self::Differs(_) => "If-None-Match",
-            Self::Present | Self::Matches(_) | Self::MatchesOwned(..) => "If-Match",
+            Self::Present | Self::Matches(_) | Self::MatchesOwned(..) | Self::MatchesAttributes(_) => {
+                "If-Match"
+            }
         };
         let newest_ms = newest.map_or(0, |meta| meta.modified_ms);
         if upload.replaces_ms != Some(newest_ms) {
@@ -110,5 +156,19 @@ mod tests {
         assert!(condition.evaluate(Some(&owned_by(b"ann\nanother grant"))).is_ok());
         assert!(condition.evaluate(Some(&owned_by(b"bob\n"))).is_err());
         assert!(condition.evaluate(Some(&owned_by(b""))).is_err());
+    }
+
+    #[test]
+    fn a_condition_on_the_time_survives_the_pinning_of_the_owner() {
+        let object = |acl: &[u8], modified_ms| ObjectMeta {
+            acl: acl.into(),
+            modified_ms,
+            ..ObjectMeta::new(1, [7; 16])
+        };
+        let expected = ExpectedAttributes { modified_unix_s: Some(5), ..ExpectedAttributes::default() };
+        let condition = WriteCondition::MatchesAttributes(expected).with_owner_of(&object(b"ann\n", 5_999));
+        assert!(condition.evaluate(Some(&object(b"ann\n", 5_999))).is_ok());
+        assert!(condition.evaluate(Some(&object(b"ann\n", 6_000))).is_err());
+        assert!(condition.evaluate(Some(&object(b"bob\n", 5_999))).is_err());
     }
 }

@@ -41,7 +41,11 @@ use stria_iam::{
 use stria_identity::Identities;
 use stria_linux::{env::PinGuard, phases::Phase};
 use stria_meta::Bucket;
-use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
+use stria_s3::{
+    ErrorCode, Op, S3Error, Scope,
+    conditions::{DeleteConditions, Tags},
+    response::Owner,
+};
 pub use upload::{check_upload, may_repeat_completion};
 
 use self::{caller::CallerContext, conditions::ConditionContext};
@@ -212,7 +216,9 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
         }
         Op::DeleteObject => {
             let target = Target { version: version(), ..Target::of(request) };
-            check_deletes(request, bucket, &target, request.head.get("if-match").map(Tags::parse).as_ref())?;
+            // The handler refuses malformed conditions, after the caller has been authorized.
+            let conditions = DeleteConditions::parse(request.head).unwrap_or_default();
+            check_deletes(request, bucket, &target, &conditions)?;
         }
         Op::ListenBucketNotification | Op::ListChanges => check_events(request, bucket)?,
         _ if reads_version(op) => {
@@ -428,7 +434,8 @@ fn check_owner(request: &Request<'_>, bucket: &Bucket, expected: &[u8]) -> Resul
     }
 }
 
-/// Checks that the caller may delete the key or version in `target`, with the condition `if_match`.
+/// Checks that the caller may delete the key or version in `target`, with `conditions`. A
+/// comparison of the ETag, the size or the time also needs the permission to read the object.
 /// Source: S3 user guide, "How to perform conditional deletes".
 ///
 /// # Errors
@@ -437,7 +444,7 @@ pub fn check_deletes(
     request: &Request<'_>,
     bucket: &Bucket,
     target: &Target<'_>,
-    if_match: Option<&Tags>,
+    conditions: &DeleteConditions,
 ) -> Result<(), S3Error> {
     let is_current = target.version == VersionSelector::Current;
     check(
@@ -446,10 +453,10 @@ pub fn check_deletes(
         if is_current { required_access::DELETE } else { required_access::DELETE_VERSION },
         target,
     )?;
-    match if_match {
-        Some(Tags::List(_)) => check(request, bucket, required_access::COMPARE, target),
-        None | Some(Tags::Any) => Ok(()),
+    if conditions.compares_object() {
+        check(request, bucket, required_access::COMPARE, target)?;
     }
+    Ok(())
 }
 
 /// Whether a caller who has passed [`check_deletes`] may delete only an object that its account

@@ -66,7 +66,7 @@ pub(super) async fn delete(request: &Request<'_>, view: LedgerView<'_>) -> Resul
             S3Error::new(ErrorCode::MethodNotAllowed, "This ledger was created without --allow-delete.");
         return Err(error.with_header("Allow", b"GET, HEAD, PUT").into());
     }
-    let condition = delete_object::condition(&DeleteConditions::parse(request.head)?)?;
+    let condition = delete_object::condition(&DeleteConditions::parse(request.head)?);
     let mut deletion = Deletion::new(request, view.bucket, &Target::of(request), condition);
     deletion.check_owner(request.state).await?;
     let Written { version, modified_ms, .. } = deletion.append_marker(request.state, view).await?;

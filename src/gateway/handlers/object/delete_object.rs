@@ -8,7 +8,7 @@ use stria_engine::{
     codec::owner_of_acl,
     object::{ObjectMeta, VersionSelector, Versioning},
     outbox::Cause,
-    precondition::WriteCondition,
+    precondition::{ExpectedAttributes, WriteCondition},
 };
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error, conditions::DeleteConditions, request::DeleteObject};
@@ -35,10 +35,10 @@ use crate::{
 pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = DeleteObject::parse(request.route, request.head)?;
     let version = parse_version(wanted.version_id.as_deref())?;
-    let condition = condition(&wanted.conditions)?;
+    let condition = condition(&wanted.conditions);
     let bucket = request.bucket()?;
     let call = Deletion::new(request, bucket, &Target { version, ..Target::of(request) }, condition);
-    let deleted = call.run(request.state).await?;
+    let deleted = allow_missing(&wanted.conditions, call.run(request.state).await)?;
     Ok(request.to.empty(204, |out| {
         let id = deleted.version.map(print_version).or(wanted.version_id);
         if let Some(id) =
@@ -180,7 +180,7 @@ pub(super) async fn condition_on_own(
     match state.call(locator.pg, lookup).await {
         Ok(found) if owner_of_acl(&found.meta.acl) == owner.as_bytes() => {
             condition.evaluate(Some(&found.meta)).map_err(s3_error)?;
-            Ok(WriteCondition::same_owner(&found.meta))
+            Ok(condition.with_owner_of(&found.meta))
         }
         Ok(_) => Err(ErrorCode::AccessDenied.into()),
         Err(error @ (EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. })) => {
@@ -193,12 +193,30 @@ pub(super) async fn condition_on_own(
 }
 
 /// Converts the conditions of a deletion to the engine's form.
-pub fn condition(conditions: &DeleteConditions) -> Result<WriteCondition, S3Error> {
-    if conditions.last_modified_unix_s.is_some() {
-        return Err(S3Error::header_not_implemented("x-amz-if-match-last-modified-time"));
+pub fn condition(conditions: &DeleteConditions) -> WriteCondition {
+    let if_match = conditions.if_match.as_ref().map_or(WriteCondition::Always, match_condition);
+    // No object has a malformed ETag, whatever its size and time are.
+    if !conditions.has_attributes() || if_match == WriteCondition::Matches(None) {
+        return if_match;
     }
-    if conditions.size_bytes.is_some() {
-        return Err(S3Error::header_not_implemented("x-amz-if-match-size"));
+    WriteCondition::MatchesAttributes(ExpectedAttributes {
+        etag: if let WriteCondition::Matches(etag) = if_match { etag } else { None },
+        size_bytes: conditions.size_bytes,
+        modified_unix_s: conditions.last_modified_unix_s,
+        owner_hash: None,
+    })
+}
+
+/// Lets the deletion of a missing object succeed unless it has `If-Match`. A condition on the size
+/// or the time does not require an object. Source: S3 API reference, "DeleteObject".
+pub(super) fn allow_missing(
+    conditions: &DeleteConditions,
+    outcome: Result<Deleted, S3Error>,
+) -> Result<Deleted, S3Error> {
+    match outcome {
+        Err(error) if error.code == ErrorCode::NoSuchKey && conditions.if_match.is_none() => {
+            Ok(Deleted { existed: false, version: None, is_delete_marker: false })
+        }
+        outcome => outcome,
     }
-    Ok(conditions.if_match.as_ref().map_or(WriteCondition::Always, match_condition))
 }

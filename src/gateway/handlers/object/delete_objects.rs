@@ -17,7 +17,7 @@ use stria_s3::{
 };
 
 use super::{
-    delete_object::{Deletion, condition},
+    delete_object::{Deletion, allow_missing, condition},
     store_body::read_and_reauthorize,
 };
 use crate::{
@@ -79,8 +79,8 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
         let checked = checked(entry).and_then(|(version, condition)| {
             let if_match = entry.conditions.if_match.as_ref();
             let target = Target { key: Some(&entry.key), version, if_match, ..Target::BUCKET };
-            check_deletes(request, bucket, &target, if_match)?;
-            if if_match.is_some() {
+            check_deletes(request, bucket, &target, &entry.conditions)?;
+            if condition != WriteCondition::Always {
                 check_conditional_entry(request, bucket)?;
             }
             Ok(Deletion::new(request, bucket, &target, condition))
@@ -96,11 +96,12 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
         }));
     }
     let mut results: Vec<Result<Deleted, S3Error>> = Vec::with_capacity(waiting.len());
-    for outcome in waiting {
-        results.push(match outcome {
+    for (entry, outcome) in wanted.entries.iter().zip(waiting) {
+        let result = match outcome {
             Ok(receiver) => receiver.await.unwrap_or_else(|| Err(ErrorCode::InternalError.into())),
             Err(error) => Err(error),
-        });
+        };
+        results.push(allow_missing(&entry.conditions, result));
     }
     for (entry, result) in wanted.entries.iter().zip(&results) {
         request.to.note_access(bucket, || ObjectAccess {
@@ -178,5 +179,5 @@ fn checked(entry: &DeleteEntry) -> Result<(VersionSelector, WriteCondition), S3E
     entry.check()?;
     // A single deletion returns InvalidArgument.
     let version = parse_version(entry.version_id.as_deref()).map_err(|_| ErrorCode::NoSuchVersion)?;
-    Ok((version, condition(&entry.conditions)?))
+    Ok((version, condition(&entry.conditions)))
 }

@@ -182,7 +182,7 @@ async fn prepare(
         if wanted.version_id.is_some() || !write.body.is_empty() {
             return Err(invalid("A deletion in a batch has neither a version nor a body.").into());
         }
-        let mut condition = delete_object::condition(&wanted.conditions)?;
+        let mut condition = delete_object::condition(&wanted.conditions);
         if auth::deletes_only_own(request, bucket, &auth::Target::of(request)) {
             let owner = request.writer(bucket);
             condition = delete_object::condition_on_own(request.state, &locator, owner, condition).await?;

@@ -12,7 +12,7 @@ use stria_meta::{
     Bucket,
     services::{SiteMode, SitePlacement, Sites},
 };
-use stria_s3::{ErrorCode, Op, S3Error, Scope, copy_source::CopySource};
+use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::DeleteConditions, copy_source::CopySource};
 
 pub(super) use self::caller::{CALLER, ProxiedRequest};
 use super::receipt;
@@ -35,7 +35,8 @@ fn is_about_objects(op: Op) -> bool {
 fn serving_site(request: &Request<'_>, sites: &Sites, placement: SitePlacement) -> Result<SiteName, S3Error> {
     let (op, head, SitePlacement { mode, home }) = (request.route.op(), request.head, placement);
     let is_write = receipt::written_keys(op).is_some();
-    let is_conditional = is_write && (head.contains("if-match") || head.contains("if-none-match"));
+    let mut conditions = ["if-match", "if-none-match"].into_iter().chain(DeleteConditions::ATTRIBUTE_HEADERS);
+    let is_conditional = is_write && conditions.any(|name| head.contains(name));
     let refused = |code, what| Err(only_at_home(code, what, home));
     let is_for_home = match (op, mode) {
         (Op::DeleteBucket, _) => return Ok(sites.mesh.position.primary),
