@@ -368,6 +368,7 @@ mod tests {
         TemporaryKey {
             web_identity: None,
             external_user: None,
+            tags: Vec::new(),
             access_key: "ASIA1".into(),
             secret_key: "secret".into(),
             account: "111122223333".into(),

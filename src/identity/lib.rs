@@ -188,8 +188,9 @@ impl Identities {
         let Some(OpenSession { identity, .. }) = self.session.as_deref() else { return 0 };
         let limits = identity.principal.permissions.iter().flat_map(|rights| rights.limits.iter().flatten());
         let claims = identity.principal.web_identity().map_or(0, stria_iam::WebIdentity::memory_bytes);
-        // The claims are in the principal and in the key.
+        // The claims and the session tags are in the principal and in the key.
         identity.principal.memory_bytes()
+            + stria_iam::SessionTag::memory_bytes(identity.principal.session_tags())
             + 2 * claims
             + limits.map(|policy| policy.memory_bytes()).sum::<usize>()
     }

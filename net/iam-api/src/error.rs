@@ -23,6 +23,8 @@ pub enum Code {
     InvalidIdentityToken,
     /// A parameter has a value that the operation does not take.
     InvalidInput,
+    /// The session tags of a request contradict each other or those of the caller's session.
+    InvalidParameterValue,
     /// A quota is reached.
     LimitExceeded,
     /// A policy document is refused.
@@ -31,7 +33,7 @@ pub enum Code {
     NoSuchEntity,
     /// The operation exists, but this server does not have it yet.
     NotImplemented,
-    /// The session policies and claims do not fit into a session token.
+    /// The session policies, tags and claims do not fit into a session token.
     PackedPolicyTooLarge,
     /// The server cannot do this now.
     ServiceFailure,
@@ -50,6 +52,7 @@ impl Code {
             Self::IdpCommunicationError => (400, "IDPCommunicationError"),
             Self::InvalidIdentityToken => (400, "InvalidIdentityToken"),
             Self::InvalidInput => (400, "InvalidInput"),
+            Self::InvalidParameterValue => (400, "InvalidParameterValue"),
             Self::LimitExceeded => (409, "LimitExceeded"),
             Self::MalformedPolicyDocument => (400, "MalformedPolicyDocument"),
             Self::NoSuchEntity => (404, "NoSuchEntity"),

@@ -124,21 +124,19 @@ impl Form<'_> {
 
     /// The tags of the request.
     pub fn tags(&self) -> Result<BTreeMap<String, String>, ApiError> {
-        let mut tags: BTreeMap<String, String> = BTreeMap::new();
+        unique_tags(self.tag_list()?, Code::InvalidInput)
+    }
+
+    /// The keys and values of the list `Tags`, which may repeat a key.
+    pub fn tag_list(&self) -> Result<Vec<(String, String)>, ApiError> {
+        let mut tags = Vec::new();
         for nth in 1.. {
             let Some(key) = self.get(&format!("Tags.member.{nth}.Key"))? else { break };
             let value = self.get(&format!("Tags.member.{nth}.Value"))?.unwrap_or_default();
             if nth > TAGS_MAX {
                 return Err(invalid(format!("Tags has more than {TAGS_MAX} members.")));
             }
-            let refused = |text: &str| Err(ApiError::new(Code::InvalidInput, text.to_owned()));
-            if key.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("aws:")) {
-                return refused("aws: prefixed tag key names are not allowed for external use.");
-            }
-            if tags.keys().any(|known| is_same_tag(known, &key)) {
-                return refused("Duplicate tag keys found. Please note that Tag keys are case insensitive.");
-            }
-            tags.insert(key, value);
+            tags.push((key, value));
         }
         Ok(tags)
     }
@@ -162,6 +160,22 @@ impl Form<'_> {
     pub fn items_max(&self) -> Result<usize, ApiError> {
         Ok(self.number("MaxItems", 1..=ITEMS_MAX, ITEMS_USUAL)? as usize)
     }
+}
+
+/// Returns the values of `list` by their keys. Fails with `code` if a key is reserved or repeated.
+pub fn unique_tags(list: Vec<(String, String)>, code: Code) -> Result<BTreeMap<String, String>, ApiError> {
+    let refused = |text: &str| Err(ApiError::new(code, text.to_owned()));
+    let mut tags: BTreeMap<String, String> = BTreeMap::new();
+    for (key, value) in list {
+        if key.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("aws:")) {
+            return refused("aws: prefixed tag key names are not allowed for external use.");
+        }
+        if tags.keys().any(|known| is_same_tag(known, &key)) {
+            return refused("Duplicate tag keys found. Please note that Tag keys are case insensitive.");
+        }
+        tags.insert(key, value);
+    }
+    Ok(tags)
 }
 
 /// Checks the name of a user, group or policy.

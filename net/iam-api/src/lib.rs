@@ -18,6 +18,7 @@ mod providers;
 mod quotas;
 mod response;
 mod roles;
+mod session_tags;
 mod simulate;
 mod sts;
 mod summary;

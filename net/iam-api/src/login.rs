@@ -62,8 +62,10 @@ impl UserLogin {
         let (form, [least, usual, most]) = (Form(request.form), SESSION_S);
         let seconds = form.number("DurationSeconds", least..=most, usual)?;
         let of = SessionKind::Login { id: user.id.clone() };
-        let [credentials, _] =
-            request.temporary(&form, SessionRequest { account, of, seconds, web_identity: None })?;
+        let [credentials, _] = request.temporary(
+            &form,
+            SessionRequest { account, of, seconds, web_identity: None, tags: Vec::new() },
+        )?;
         Ok(Response::with(vec![credentials]).of(match self {
             Self::Ldap(..) => "AssumeRoleWithLDAPIdentity",
             Self::Token(_) => "AssumeRoleWithWebIdentity",

@@ -53,15 +53,13 @@ const LIMITS: &[(&str, RangeInclusive<usize>, Charset)] = &[
     ("Tags.member.N.Key", 1..=128, Charset::Tag),
     ("Tags.member.N.Value", 0..=256, Charset::Tag),
     ("ThumbprintList.member.N", 40..=40, Charset::Any),
+    ("TransitiveTagKeys.member.N", 1..=128, Charset::Tag),
     ("WebIdentityToken", 1..=20_000, Charset::Any),
 ];
 
 /// The documented parameters of each operation that this server does not implement.
 const UNSUPPORTED: &[(&str, &[&str])] = &[
-    (
-        "AssumeRole",
-        &["Tags", "TransitiveTagKeys", "SerialNumber", "TokenCode", "SourceIdentity", "ProvidedContexts"],
-    ),
+    ("AssumeRole", &["SerialNumber", "TokenCode", "SourceIdentity", "ProvidedContexts"]),
     ("AssumeRoleWithWebIdentity", &["ProviderId"]),
     ("GetSessionToken", &["SerialNumber", "TokenCode"]),
     ("SimulateCustomPolicy", &["ResourceHandlingOption"]),
@@ -124,6 +122,12 @@ pub fn validate(action: &str, form: Form<'_>) -> Result<(), ApiError> {
         Some((list, _)) => Err(invalid(format!("A member of {list} is missing or incomplete."))),
         None => Ok(()),
     }
+}
+
+/// Checks the characters and lengths of a tag that did not arrive as a parameter.
+pub fn check_tag(key: &str, value: &str) -> Result<(), ApiError> {
+    check_value("Tags.member.N.Key", key)?;
+    check_value("Tags.member.N.Value", value)
 }
 
 fn check_value(name: &str, value: &str) -> Result<(), ApiError> {

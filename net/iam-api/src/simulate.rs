@@ -167,6 +167,7 @@ fn caller(kind: Kind, entity: &Entity) -> Principal {
         role_session: Some("simulation".into()),
         web_identity: None,
         external_user: None,
+        tags: Vec::new(),
     };
     if kind == Kind::Group {
         return Principal::default();

@@ -5,8 +5,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use stria_accounts::{Account, Accounts, Document, Entity, Kind, RoleSettings, SessionKind, TemporaryKey};
-use stria_iam::{Call, Dialect, ImplicitGrant, ServiceContext, Trustee, Verdict, WebIdentity};
+use stria_accounts::{Account, Accounts, Document, Entity, Kind, SessionKind, TemporaryKey};
+use stria_iam::{Call, Dialect, ImplicitGrant, ServiceContext, SessionTag, Trustee, Verdict, WebIdentity};
 
 use crate::{
     ApiCall, Plan, Request,
@@ -14,6 +14,7 @@ use crate::{
     error::{ApiError, Code},
     form::Form,
     response::{Node, Response},
+    session_tags,
 };
 
 /// Shortest time for which credentials are made, in seconds.
@@ -59,6 +60,8 @@ pub struct SessionRequest<'a> {
     pub seconds: u32,
     /// The claims of the OIDC token that is exchanged for them, if any.
     pub web_identity: Option<WebIdentity>,
+    /// The session tags, which the role's trust policy has admitted.
+    pub tags: Vec<SessionTag>,
 }
 
 impl Request<'_> {
@@ -69,7 +72,7 @@ impl Request<'_> {
         form: &Form<'_>,
         wanted: SessionRequest<'_>,
     ) -> Result<[(&'static str, Node); 2], ApiError> {
-        let SessionRequest { account, of, seconds, web_identity } = wanted;
+        let SessionRequest { account, of, seconds, web_identity, tags } = wanted;
         let limits = session_policies(form, account, &of)?;
         let parent = self.principal.permanent_key();
         let parent_end = self.accounts.key(parent).and_then(|key| key.expires_ms);
@@ -85,12 +88,13 @@ impl Request<'_> {
             limits,
             web_identity,
             external_user: self.principal.external_user(),
+            tags,
         };
         let token = (self.seal_session)(&key).ok_or_else(no_root_key)?;
         if token.len() > TOKEN_BYTES_MAX {
             let text = format!(
-                "The session policies and token claims need a session token of {} bytes; the limit is \
-                 {TOKEN_BYTES_MAX}. Use fewer session policies, or have the provider issue fewer claims.",
+                "The session policies, tags and token claims need a session token of {} bytes; the limit is \
+                 {TOKEN_BYTES_MAX}. Use fewer session policies or tags, or have the provider issue fewer claims.",
                 token.len()
             );
             return Err(ApiError::new(Code::PackedPolicyTooLarge, text));
@@ -135,7 +139,12 @@ impl ApiCall<'_> {
     /// Issues credentials for a role. Without a role, it issues credentials for the caller,
     /// restricted by the request's policy, as MinIO clients expect.
     pub fn assume_role(&self) -> Result<Plan, ApiError> {
+        let tags = session_tags::of_form(&self.form, self.request.principal.session_tags())?;
         let Some(arn) = self.form.get("RoleArn")?.filter(|arn| !self.is_placeholder(arn)) else {
+            if !tags.is_empty() {
+                let text = "Only the session of a role can have tags. Name the role in RoleArn.";
+                return Err(ApiError::new(Code::ValidationError, text.to_owned()));
+            }
             let range = SESSION_S_MIN..=OWN_SESSION_S_MAX;
             return self.own_session(self.form.number("DurationSeconds", range, ROLE_S_USUAL)?);
         };
@@ -143,16 +152,14 @@ impl ApiCall<'_> {
         let denied = || self.denied("sts:AssumeRole", &arn);
         let (account, role) = find_role(self.request.accounts, &arn).ok_or_else(denied)?;
         let terms = role.role.as_ref().expect("every role has terms");
-        if !self.may_assume(&arn, account, terms)? {
-            return Err(denied());
-        }
+        self.check_may_assume(&arn, account, role, &tags)?;
         let seconds = self.role_seconds(terms.session_s_max)?;
         let has_parent = !self.request.principal.permanent_key().is_empty();
         let parent_mark = has_parent.then_some(self.request.secret_mark);
         let of = SessionKind::Role { id: role.id.clone(), session: session.clone(), parent_mark };
         let made = self
             .request
-            .temporary(&self.form, SessionRequest { account, of, seconds, web_identity: None })?;
+            .temporary(&self.form, SessionRequest { account, of, seconds, web_identity: None, tags })?;
         let mut shown = vec![("AssumedRoleUser", assumed(account, role, &session))];
         shown.extend(made);
         Ok(self.reads(Response::with(shown)))
@@ -176,11 +183,20 @@ impl ApiCall<'_> {
         self.form.number("DurationSeconds", SESSION_S_MIN..=most, ROLE_S_USUAL)
     }
 
-    /// Whether the role trusts the caller, and the caller's own policies let it take the role. A
-    /// role that names the caller, not only its account, needs no such policy within one account.
-    fn may_assume(&self, arn: &str, account: &Account, terms: &RoleSettings) -> Result<bool, ApiError> {
+    /// Checks that the role trusts the caller, and that the caller's own policies let it take the
+    /// role with `tags`. A role that names the caller, not only its account, needs no such policy
+    /// within one account.
+    fn check_may_assume(
+        &self,
+        arn: &str,
+        account: &Account,
+        role: &Entity,
+        tags: &[SessionTag],
+    ) -> Result<(), ApiError> {
         let principal = self.request.principal;
-        let mut more = BTreeMap::from([("aws:resourceaccount".to_owned(), vec![account.record.id.clone()])]);
+        let terms = role.role.as_ref().expect("every role has terms");
+        let mut more = session_tags::condition_values(role, tags);
+        more.insert("aws:resourceaccount".to_owned(), vec![account.record.id.clone()]);
         for (parameter, key) in [
             ("ExternalId", "sts:externalid"),
             ("RoleSessionName", "sts:rolesessionname"),
@@ -189,12 +205,18 @@ impl ApiCall<'_> {
             more.extend(self.form.get(parameter)?.map(|value| (key.to_owned(), vec![value])));
         }
         let context = ServiceContext { base: self.request.context, values: more };
-        let call = Call { action: "sts:AssumeRole", resource: arn, context: &context };
         let trust = stria_iam::Policy::clone(terms.trust.policy()).bound_to(&terms.users);
-        let verdict = trust.evaluate_trust(&call, Trustee::Principal(principal));
         let is_own_account = principal.account.as_deref() == Some(&*account.record.id);
-        let grant = if is_own_account { ImplicitGrant::ResourcePolicy(verdict) } else { ImplicitGrant::None };
-        Ok(verdict.allows() && principal.is_authorized(&call, grant))
+        for action in session_tags::required_actions("sts:AssumeRole", tags) {
+            let call = Call { action, resource: arn, context: &context };
+            let verdict = trust.evaluate_trust(&call, Trustee::Principal(principal));
+            let grant =
+                if is_own_account { ImplicitGrant::ResourcePolicy(verdict) } else { ImplicitGrant::None };
+            if !(verdict.allows() && principal.is_authorized(&call, grant)) {
+                return Err(self.denied(action, arn));
+            }
+        }
+        Ok(())
     }
 
     /// Refuses `AssumeRole` without a role if a policy denies it explicitly, as MinIO does.
@@ -228,7 +250,8 @@ impl ApiCall<'_> {
         if self.action == "AssumeRole" {
             self.check_not_denied(seconds)?;
         }
-        let wanted = SessionRequest { account: self.account, of, seconds, web_identity: None };
+        let wanted =
+            SessionRequest { account: self.account, of, seconds, web_identity: None, tags: Vec::new() };
         let [credentials, _] = self.request.temporary(&self.form, wanted)?;
         Ok(self.reads(Response::with(vec![credentials])))
     }

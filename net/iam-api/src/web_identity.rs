@@ -18,6 +18,7 @@ use crate::{
     form::Form,
     parameters,
     response::Response,
+    session_tags,
     sts::{SessionRequest, assumed, find_role, session_name},
 };
 
@@ -52,8 +53,8 @@ pub struct WebIdentityLogin<'a> {
     pub token: String,
 }
 
-fn denied() -> ApiError {
-    ApiError::new(Code::AccessDenied, format!("Not authorized to perform sts:{ACTION}"))
+fn denied(action: &str) -> ApiError {
+    ApiError::new(Code::AccessDenied, format!("Not authorized to perform {action}"))
 }
 
 /// The issuer that a token names; `None` when the text is no token.
@@ -117,15 +118,19 @@ impl<'a> WebIdentityLogin<'a> {
     pub fn admit(&self, request: &Request<'_>, claims: &Claims) -> Result<Response, ApiError> {
         let (provider, session) = (self.account.provider_arn(self.provider), session_name(&self.form)?);
         let identity = identity_of(self.provider, claims)?;
-        let (_, role) = find_role(request.accounts, &self.arn).ok_or_else(denied)?;
+        let tags = session_tags::of_claims(claims)?;
+        let assume_action = format!("sts:{ACTION}");
+        let (_, role) = find_role(request.accounts, &self.arn).ok_or_else(|| denied(&assume_action))?;
         let terms = role.role.as_ref().expect("every role has terms");
-        let more = BTreeMap::from([("sts:rolesessionname".to_owned(), vec![session.clone()])]);
+        let mut more = session_tags::condition_values(role, &tags);
+        more.insert("sts:rolesessionname".to_owned(), vec![session.clone()]);
         let context = LoginContext { request: request.context, identity: &identity, provider_arn: &provider };
         let condition_values = ServiceContext { base: &context, values: more };
-        let action = format!("sts:{ACTION}");
-        let call = Call { action: &action, resource: &self.arn, context: &condition_values };
-        if terms.trust.policy().evaluate_trust(&call, Trustee::Provider(&provider)) != Verdict::Allowed {
-            return Err(denied());
+        for action in session_tags::required_actions(&assume_action, &tags) {
+            let call = Call { action, resource: &self.arn, context: &condition_values };
+            if terms.trust.policy().evaluate_trust(&call, Trustee::Provider(&provider)) != Verdict::Allowed {
+                return Err(denied(action));
+            }
         }
         let [least, usual] = SESSION_S;
         let seconds = self.form.number("DurationSeconds", least..=terms.session_s_max, usual)?;
@@ -137,7 +142,8 @@ impl<'a> WebIdentityLogin<'a> {
         let client = audiences.find(|audience| self.provider.client_ids.contains(*audience));
         shown.extend(client.map(|client| ("Audience", client.as_str().into())));
         let of = SessionKind::Role { id: role.id.clone(), session, parent_mark: None };
-        let wanted = SessionRequest { account: self.account, of, seconds, web_identity: Some(identity) };
+        let wanted =
+            SessionRequest { account: self.account, of, seconds, web_identity: Some(identity), tags };
         shown.extend(request.temporary(&self.form, wanted)?);
         Ok(Response::with(shown).of(ACTION))
     }

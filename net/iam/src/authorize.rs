@@ -22,12 +22,12 @@ impl Principal {
     /// Returns whether this type of credentials may be used for `action`, whatever policies say.
     ///
     /// Temporary credentials of a user or root cannot call IAM, because AWS requires MFA for that.
-    /// Of STS they can call only `AssumeRole` and `GetCallerIdentity`.
+    /// Of STS they can call only `AssumeRole`, also with session tags, and `GetCallerIdentity`.
     #[must_use]
     pub fn credentials_permit(&self, action: &str) -> bool {
         let is_session_token = self.session.is_some() && self.role_session().is_none() && !self.is_login();
         let is_restricted = (action.starts_with("iam:") || action.starts_with("sts:"))
-            && !matches!(action, "sts:AssumeRole" | "sts:GetCallerIdentity");
+            && !matches!(action, "sts:AssumeRole" | "sts:TagSession" | "sts:GetCallerIdentity");
         !(is_session_token && is_restricted)
     }
 

@@ -41,6 +41,6 @@ pub use self::{
     key::{Key, kms_key_name},
     permissions::Permissions,
     policy::{AccessRequest, Call, Dialect, POLICY_BYTES_MAX, Policy, Verdict},
-    principal::{ExternalUserId, Principal, PrincipalPattern, Session, Trustee},
+    principal::{ExternalUserId, Principal, PrincipalPattern, Session, SessionTag, Trustee},
     web_identity::{LDAP_PROVIDER, WebIdentity},
 };

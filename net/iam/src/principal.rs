@@ -33,8 +33,8 @@ pub struct Principal {
     pub is_operator: bool,
     /// Every id under which something may belong to the principal or to its account, sorted.
     pub owner_ids: Vec<Box<str>>,
-    /// Tags of the user or role; the keys are in lower case, because policies may write them in
-    /// any.
+    /// Tags of the user or role, and of its session; the keys are in lower case, because policies
+    /// may write them in any.
     pub tags: Vec<(Box<str>, Box<str>)>,
     /// The principal's identity policies, or `None` if it has all permissions of its account.
     pub permissions: Option<Arc<Permissions>>,
@@ -57,6 +57,28 @@ pub struct Session {
     pub web_identity: Option<Arc<crate::WebIdentity>>,
     /// The user of a company login that has obtained these credentials, also through other roles.
     pub external_user: Option<ExternalUserId>,
+    /// The session tags, which [`Principal::in_session`] adds to the tags of the role.
+    pub tags: Vec<SessionTag>,
+}
+
+/// A tag that was passed when a role was assumed. Source: IAM user guide, "Pass session tags in AWS
+/// STS".
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct SessionTag {
+    /// The key as it was passed. Keys that differ only in case name the same tag.
+    pub key: String,
+    /// The value, which may be empty.
+    pub value: String,
+    /// Whether the sessions of further roles inherit the tag.
+    pub is_transitive: bool,
+}
+
+impl SessionTag {
+    /// Returns an estimate of the memory that `tags` take, in bytes.
+    #[must_use]
+    pub fn memory_bytes(tags: &[Self]) -> usize {
+        tags.iter().map(|tag| 2 * size_of::<Self>() + tag.key.len() + tag.value.len()).sum()
+    }
 }
 
 /// Identifies a user from an OpenID Connect provider or a directory.
@@ -69,6 +91,27 @@ pub struct ExternalUserId {
 }
 
 impl Principal {
+    /// Returns the principal as it acts in `session`. A session tag replaces the role's tag with
+    /// the same key.
+    #[must_use]
+    pub fn in_session(mut self, session: Session) -> Self {
+        if let Some(name) = &session.role_session {
+            self.id = format!("{}:{name}", self.id).into();
+        }
+        for tag in &session.tags {
+            let key: Box<str> = tag.key.to_lowercase().into();
+            self.tags.retain(|(known, _)| *known != key);
+            self.tags.push((key, tag.value.as_str().into()));
+        }
+        Self { session: Some(Box::new(session)), ..self }
+    }
+
+    /// The tags that were passed to the principal's session, without those of its user or role.
+    #[must_use]
+    pub fn session_tags(&self) -> &[SessionTag] {
+        self.session.as_ref().map_or(&[], |session| &session.tags)
+    }
+
     /// Whether buckets and objects that belong to `id` belong to the principal's account.
     #[must_use]
     pub fn is_known_as(&self, id: &str) -> bool {
@@ -153,7 +196,10 @@ impl Principal {
             16 * permissions.granted.len()
                 + permissions.groups.iter().map(|name| 32 + name.len()).sum::<usize>()
         });
-        768 + self.name.len() + self.path.len() + tags.chain(permissions).sum::<usize>()
+        768 + self.name.len()
+            + self.path.len()
+            + SessionTag::memory_bytes(self.session_tags())
+            + tags.chain(permissions).sum::<usize>()
     }
 
     /// Returns whether a policy names the principal with `name`. IAM names ignore case; names in

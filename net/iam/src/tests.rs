@@ -137,6 +137,7 @@ fn exempting_a_user_from_a_denial_does_not_exempt_its_account() {
         session: Some(Box::new(Session {
             web_identity: None,
             external_user: None,
+            tags: Vec::new(),
             issued_ms: 0,
             parent: "".into(),
             role_session: Some(session.into()),
@@ -401,6 +402,7 @@ fn a_role_is_known_by_itself_and_by_its_sessions() {
         parent: "AK".into(),
         role_session: Some("tuesday".into()),
         external_user: None,
+        tags: Vec::new(),
         web_identity: None,
     };
     let role = Principal { session: Some(Box::new(session)), ..ALICE.clone() };

@@ -44,7 +44,7 @@ macro_rules! files {
 }
 
 fn cases(filters: &[String]) -> Result<Vec<Case>, String> {
-    let files = files!("iam" "iam-parameters" "iam-rights" "sts" "acl" "replication" "schema" "select" "auth" "batch" "config" "errors" "evaluation" "http" "lifecycle" "lock" "policy" "post" "checksums" "codes" "copy" "encryption" "tagging" "versions" "buckets" "conditionals" "listing" "multipart" "objects" "ranges" "unsupported");
+    let files = files!("iam" "iam-parameters" "iam-rights" "sts" "session-tags" "acl" "replication" "schema" "select" "auth" "batch" "config" "errors" "evaluation" "http" "lifecycle" "lock" "policy" "post" "checksums" "codes" "copy" "encryption" "tagging" "versions" "buckets" "conditionals" "listing" "multipart" "objects" "ranges" "unsupported");
     let mut all = Vec::new();
     for (name, text) in files {
         all.extend(script::parse(text).map_err(|error| format!("{name}: {error}"))?);

@@ -4,7 +4,7 @@ use std::{net::TcpListener, thread, time::Duration};
 
 use serde_json::{Value, json};
 use stria_harness::{
-    iam::{Key, do_all, escaped, iam, key_in, trusting},
+    iam::{Key, allowing, do_all, escaped, iam, key_in, trusting},
     minio_admin::sealed,
     oidc::{Login, sign_in, start_provider},
     server::Server,
@@ -270,5 +270,64 @@ fn keys_and_sessions_work_only_while_the_options_admit_their_login() {
             let requests = [get("/docs").by(id, secret), get("/docs").by_session(&session)];
             (requests.map(|request| store.send(request).status) == expected).then_some(())
         });
+    }
+}
+
+#[test]
+fn a_token_passes_session_tags_if_the_trust_policy_allows_it() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    let port = server.ports.s3;
+    put("/teams", "").send_to(port).expect(200);
+    let login = Login::new(port, start_provider("realm"), "web");
+    let nested = |tags: Value| json!({ "https://aws.amazon.com/tags": { "principal_tags": tags } });
+    let red = nested(json!({ "Team": ["red"] }));
+    assert!(login.send(&red).expect_error(403, "AccessDenied").text().contains("sts:TagSession"));
+
+    let name = login.url.trim_start_matches("http://");
+    let provider =
+        json!({ "Federated": login.role_arn.replace("role/web", &format!("oidc-provider/{name}")) });
+    let trust =
+        trusting(&provider.to_string(), "sts:*", r#"{"StringNotEquals":{"aws:RequestTag/team":"root"}}"#);
+    let chained = trusting(&json!({ "AWS": login.role_arn }).to_string(), "sts:*", "{}");
+    let folders = allowing(r#""s3:PutObject""#, r#""arn:aws:s3:::teams/${aws:PrincipalTag/team}/*""#);
+    do_all(
+        port,
+        &[
+            &format!("Action=UpdateAssumeRolePolicy&RoleName=web&PolicyDocument={trust}"),
+            &format!("Action=CreateRole&RoleName=next&AssumeRolePolicyDocument={chained}"),
+            &format!("Action=PutRolePolicy&RoleName=web&PolicyName=p&PolicyDocument={folders}"),
+            &format!("Action=PutRolePolicy&RoleName=next&PolicyName=p&PolicyDocument={folders}"),
+        ],
+    );
+    let flattened = json!({
+        "https://aws.amazon.com/tags/principal_tags/Team": "red",
+        "https://aws.amazon.com/tags/transitive_tag_keys": ["Team"],
+    });
+    let assume_next = format!(
+        "Action=AssumeRole&RoleSessionName=app&RoleArn={}",
+        login.role_arn.replace("role/web", "role/next")
+    );
+    for (claims, status_behind_next_role) in [(red, 403), (flattened, 200)] {
+        let session = TemporaryKey::of(&login.send(&claims).expect(200));
+        put("/teams/red/k", "").by_session(&session).send_to(port).expect(200);
+        put("/teams/blue/k", "").by_session(&session).send_to(port).expect(403);
+        let next = TemporaryKey::of(&iam(&assume_next).by_session(&session).send_to(port).expect(200));
+        put("/teams/red/k", "").by_session(&next).send_to(port).expect(status_behind_next_role);
+    }
+    login.send(&nested(json!({ "team": ["root"] }))).expect_error(403, "AccessDenied");
+
+    let numbered = |count| nested((0..count).map(|nth| (format!("k{nth}"), json!("v"))).collect());
+    login.send(&numbered(50)).expect(200);
+    for malformed in [
+        numbered(51),
+        nested(json!({ "team": ["red", "root"] })),
+        nested(json!({ "team": "red", "TEAM": "root" })),
+        nested(json!({ "team": "*" })),
+        nested(json!({ "team": 7 })),
+        json!({ "https://aws.amazon.com/tags": { "principal_tag": { "team": "red" } } }),
+        json!({ "https://aws.amazon.com/tags": "team=red" }),
+    ] {
+        login.send(&malformed).expect_error(400, "InvalidIdentityToken");
     }
 }

@@ -189,6 +189,18 @@ fn a_caller_cannot_choose_what_its_line_says() {
 }
 
 #[test]
+fn a_new_session_is_logged_with_its_tags() {
+    let (store, line_with) = audited_store();
+    let trust = iam::trusting(r#"{"AWS":"*"}"#, "sts:*", "{}");
+    store.ok(iam(&format!("Action=CreateRole&RoleName=tagged&AssumeRolePolicyDocument={trust}")));
+    let role = format!("RoleArn=arn:aws:iam::{}:role/tagged&RoleSessionName=app", store.account());
+    let tags = "Tags.member.1.Key=team&Tags.member.1.Value=red&TransitiveTagKeys.member.1=team";
+    store.ok(iam(&format!("Action=AssumeRole&{role}&{tags}")));
+    let line = line_with("CreateSession");
+    assert!(line.contains(" Tag=team,red TransitiveTagKey=team "), "{line}");
+}
+
+#[test]
 fn changes_of_acls_and_locks_are_logged_with_their_targets_and_values() {
     let (store, line_with) = audited_store();
     let create = put("/docs", "").with("x-amz-bucket-object-lock-enabled", "true");

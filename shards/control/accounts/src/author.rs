@@ -2,12 +2,12 @@
 //!
 //! The work has the permissions that its author has when it runs. The author is a user or a role
 //! and not an access key, so a rule outlives the credentials that made it. The policies that
-//! narrowed those credentials stay with the rule.
+//! narrowed those credentials stay with the rule, and so do their session tags.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use stria_iam::{ExternalUserId, Principal, Session, WebIdentity};
+use stria_iam::{ExternalUserId, Principal, Session, SessionTag, WebIdentity};
 
 use crate::{
     LoginPolicy, TemporaryKey, callers,
@@ -48,6 +48,8 @@ pub struct Author {
     web_identity: Option<WebIdentity>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     external_user: Option<ExternalUserId>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    session_tags: Vec<SessionTag>,
 }
 
 impl Author {
@@ -82,6 +84,7 @@ impl Author {
             limits,
             web_identity: principal.web_identity().cloned(),
             external_user: principal.external_user(),
+            session_tags: principal.session_tags().to_vec(),
         }
     }
 
@@ -111,8 +114,9 @@ impl Author {
                     role_session: Some((**name).into()),
                     web_identity: self.web_identity.clone().map(Into::into),
                     external_user: self.external_user.clone(),
+                    tags: self.session_tags.clone(),
                 };
-                Principal { id: format!("{id}:{name}").into(), session: Some(session.into()), ..entity }
+                entity.in_session(session)
             }
             id => find_static(id)?,
         };
@@ -130,6 +134,7 @@ impl Author {
         let limits = self.limits.iter().flatten().map(|document| document.policy().memory_bytes());
         size_of::<Self>()
             + limits.sum::<usize>()
+            + SessionTag::memory_bytes(&self.session_tags)
             + self.web_identity.as_ref().map_or(0, WebIdentity::memory_bytes)
     }
 }

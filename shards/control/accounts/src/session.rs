@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use stria_iam::{ExternalUserId, Policy, Principal, Session, WebIdentity};
+use stria_iam::{ExternalUserId, Policy, Principal, Session, SessionTag, WebIdentity};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -68,6 +68,9 @@ pub struct TemporaryKey {
     /// The user of a company login that has requested the credentials, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external_user: Option<ExternalUserId>,
+    /// The session tags of a role, including those inherited from the previous session.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<SessionTag>,
 }
 
 impl TemporaryKey {
@@ -91,19 +94,16 @@ impl TemporaryKey {
             SessionKind::Role { session, .. } => Some((**session).into()),
             _ => None,
         };
-        let id = match &role_session {
-            Some(session) => format!("{}:{session}", principal.id).into(),
-            None => principal.id.clone(),
-        };
-        let session = Some(Box::new(Session {
+        let session = Session {
             issued_ms: self.issued_ms,
             parent: (*self.parent).into(),
             role_session,
             web_identity: self.web_identity.clone().map(Arc::new),
             external_user: self.external_user.clone(),
-        }));
+            tags: self.tags.clone(),
+        };
         Identity {
-            principal: Principal { access_key: (*self.access_key).into(), id, session, ..principal },
+            principal: Principal { access_key: (*self.access_key).into(), ..principal.in_session(session) },
             secret_key: Zeroizing::new(self.secret_key.clone()),
             display_name,
             email: None,

@@ -94,6 +94,10 @@ impl ChangeRecord {
             }
             SessionKind::Login { id } => record.with_all("UserName", name(Kind::User, id)),
         };
+        let transitive = key.tags.iter().filter(|tag| tag.is_transitive);
+        let record = record
+            .with_all("Tag", key.tags.iter().map(|tag| format!("{},{}", tag.key, tag.value)))
+            .with_all("TransitiveTagKey", transitive.map(|tag| &tag.key));
         let record = key.limits.iter().fold(record, |record, policy| record.with_document(policy.text()));
         record.with("ExpiresMs", key.expires_ms).with("AccountId", &key.account)
     }

@@ -78,10 +78,14 @@ fn an_author_ends_with_its_login_also_behind_a_role() {
         limits: Vec::new(),
         web_identity: None,
         external_user: user.external_user(),
+        tags: vec![stria_iam::SessionTag { key: "Team".into(), value: "red".into(), is_transitive: false }],
     };
     let role = store.0.of_role(&session).expect("the role exists").principal;
     let authors =
         [Author::new(&store.0, &user, None, None), Author::new(&store.0, &role, Some(&session), None)];
+    let logins = LoginPolicy { providers: vec!["ldap".to_owned()], lifetime_ms: END_MS };
+    let tags = authors[1].principal(&store.0, &logins, 0, |_| None).expect("it is active").tags;
+    assert_eq!(tags, [("team".into(), "red".into())], "a denial may depend on the session tags");
     let act = |store: &Store, provider: &str, lifetime_ms, now_ms| {
         let logins = LoginPolicy { providers: vec![provider.to_owned()], lifetime_ms };
         authors.each_ref().map(|it| it.principal(&store.0, &logins, now_ms, |_| None).is_some())

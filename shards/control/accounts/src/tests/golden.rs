@@ -123,3 +123,13 @@ fn session_tokens_keep_their_stored_names() {
         }));
     }
 }
+
+#[test]
+fn session_tags_keep_their_stored_names() {
+    let tags = json!([{"key": "Team", "value": "red", "is_transitive": true}]);
+    assert_round_trip::<TemporaryKey>(&json!({
+        "access_key": "ASIA1", "secret_key": "s", "account": "123456789012", "parent": "AKIA1",
+        "of": {"Role": {"id": "AROA1", "session": "s"}}, "issued_ms": 1, "expires_ms": 2, "limits": [], "tags": tags
+    }));
+    assert_round_trip::<crate::Author>(&json!({"id": {"root": "id"}, "address": null, "session_tags": tags}));
+}

@@ -215,6 +215,7 @@ fn session(store: &Store, is_of_role: bool, rule: Option<Rule>) -> Option<Identi
     let key = TemporaryKey {
         web_identity: None,
         external_user: None,
+        tags: Vec::new(),
         access_key: "ASIA".into(),
         secret_key: "secret".into(),
         account: ID.into(),
