@@ -140,6 +140,7 @@ fn authorization(criterion: &mut Criterion, identities: &Identities, head: &Head
         service: "s3",
         virtual_bucket: None,
         refuses_v2: false,
+        accepts_header_v2: false,
     };
     let want = RequiredAccess { actions: &[Action::GetObject], needs: Needs::Object(Permission::Read) };
     let bucket = BucketView { name: "docs", owner: OWNER, settings: &settings };

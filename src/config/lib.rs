@@ -206,6 +206,8 @@ pub struct Config {
     pub bearer_over_http: bool,
     /// Whether presigned URLs and forms of signature version 2 are accepted.
     pub presigned_v2: bool,
+    /// Whether S3 requests may have signature version 2 in their Authorization header.
+    pub signature_v2: bool,
     /// File with the root keys of encryption; `None` for the file in the data directory.
     pub encryption_keys: Option<PathBuf>,
     /// A root key in hex that follows those of the file, and makes the file optional.

@@ -473,6 +473,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         admin_tls: read.bool("admin-tls")?,
         bearer_over_http: read.bool("bearer-over-http")?,
         presigned_v2: read.bool("presigned-v2")?,
+        signature_v2: read.bool("signature-v2")?,
         tls: tls_files(&read)?,
         encryption_keys: path("encryption-keys"),
         kms_secret_key,

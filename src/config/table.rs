@@ -293,6 +293,13 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "true",
         "Accept presigned URLs and POST forms with signature version 2, which boto3 and AWS CLI 1 use in older regions; they rely on SHA-1 and can stay valid for years",
     ),
+    row(
+        "signature-v2",
+        "BOOL",
+        Kind::Bool,
+        "false",
+        "Accept S3 requests with signature version 2 in the Authorization header, for old clients; it relies on SHA-1 and does not sign the body",
+    ),
     hidden(row(
         "lifecycle-day-seconds",
         "N",

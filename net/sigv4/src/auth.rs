@@ -12,7 +12,7 @@ use stria_http::percent::{Plus, decode};
 use stria_http::{Head, Query, date};
 
 use crate::error::{AuthError, Fault};
-use crate::presigned_v2::PresignedV2;
+use crate::v2::{PresignedV2, header_credentials};
 use crate::{ALGORITHM, HEX_BYTES, TERMINATOR};
 
 /// The credential of a signature: `access-key/date/region/service/aws4_request`.
@@ -112,6 +112,9 @@ pub enum AuthKind<'h> {
     },
     /// The request has a signature of version 2 in its query string.
     PresignedV2(PresignedV2),
+    /// The request has a signature of version 2 in its Authorization header. This is the text after
+    /// the scheme, which has not been parsed.
+    HeaderV2(&'h [u8]),
 }
 
 /// Reads from a request head how the request claims to be authenticated.
@@ -123,7 +126,10 @@ pub fn parse_auth<'h>(head: &'h Head, query: Query<'h>) -> Result<AuthKind<'h>, 
     let params = Params::collect(query)?;
     match (header, params.signature_v4, params.signature_v2) {
         (Some(_), true, _) | (Some(_), _, true) | (None, true, true) => Err(AuthError::MultipleMechanisms),
-        (Some(value), false, false) => parse_header(head, value).map(AuthKind::Header),
+        (Some(value), false, false) => match header_credentials(value) {
+            Some(credentials) => Ok(AuthKind::HeaderV2(credentials)),
+            None => parse_header(head, value).map(AuthKind::Header),
+        },
         (None, true, false) => parse_presigned(params),
         (None, false, true) => parse_presigned_v2(query).map(AuthKind::PresignedV2),
         (None, false, false) => Ok(AuthKind::Anonymous),
@@ -238,7 +244,6 @@ fn parse_header<'h>(head: &'h Head, value: &'h [u8]) -> Result<SignedRequest<'h>
     let (scheme, rest) = value.split_once([' ', '\t']).unwrap_or((value, ""));
     match scheme {
         ALGORITHM => {}
-        "AWS" => return Err(AuthError::UnsupportedVersion),
         _ if scheme.starts_with("AWS4-ECDSA") => return Err(AuthError::UnsupportedVersion),
         _ => return Err(AuthError::UnsupportedScheme),
     }

@@ -47,6 +47,8 @@ pub enum AuthError {
     HeaderGone(Box<str>),
     /// A presigned URL of version 2 does not have each of its parameters exactly once.
     QueryV2,
+    /// An Authorization header of version 2 does not have the form `AWS ACCESS_KEY:SIGNATURE`.
+    HeaderV2,
     /// The path or the query string cannot be decoded.
     BadUri,
     /// The request's date is more than 15 minutes from the server's time.
@@ -122,6 +124,7 @@ impl AuthError {
         match self {
             Self::MultipleMechanisms
             | Self::UnsupportedScheme
+            | Self::HeaderV2
             | Self::BadContentSha256
             | Self::UnsignedAwsChunked => "InvalidArgument",
             Self::UnsupportedVersion | Self::MissingContentSha256 | Self::StreamingNeedsSignature => {
@@ -167,7 +170,9 @@ impl AuthError {
             Self::UnsignedAwsChunked => {
                 "aws-chunked encoding needs one of the STREAMING values of x-amz-content-sha256"
             }
-            Self::StreamingNeedsSignature => "A signed streaming payload needs a signed request",
+            Self::StreamingNeedsSignature => {
+                "A signed streaming payload needs a request that is signed with version 4"
+            }
             Self::HeaderNotSigned(_) => "There were headers present in the request which were not signed",
             Self::HeaderGone(_) => {
                 "A header was signed but did not arrive: a proxy may have removed it. Its name is in MissingHeader."
@@ -175,6 +180,7 @@ impl AuthError {
             Self::QueryV2 => {
                 "Query-string authentication requires the Signature, Expires and AWSAccessKeyId parameters"
             }
+            Self::HeaderV2 => "The Authorization header is invalid; expecting \"AWS AccessKeyId:Signature\".",
             Self::NotYetValid => "Request is not yet valid",
             Self::Expired { .. } => "Request has expired",
             Self::PayloadNotImplemented

@@ -15,8 +15,8 @@ pub mod form;
 mod head_signer;
 mod key_cache;
 pub mod payload;
-mod presigned_v2;
 pub mod sign;
+mod v2;
 pub mod verify;
 
 pub use auth::{AuthKind, Credential, SignedRequest, parse_auth};
@@ -26,7 +26,7 @@ pub use form::{FormSignature, verify_form};
 pub use head_signer::HeadSigner;
 pub use key_cache::KeyCache;
 pub use payload::PayloadMode;
-pub use presigned_v2::is_signed_in_v2;
+pub use v2::{claims_v2, is_signed_in_v2};
 pub use verify::{
     Authenticated, OneKey, RegionPolicy, Secret, SecretSource, Verified, VerifyOptions, verify,
     verify_query_api,

@@ -14,7 +14,7 @@ use crate::crypto::{SigningKey, sha256_hex};
 use crate::error::{AuthError, Fault, Mismatch};
 use crate::key_cache::KeyCache;
 use crate::payload::PayloadMode;
-use crate::presigned_v2::verify_v2;
+use crate::v2;
 use crate::{ALGORITHM, HEX_BYTES};
 
 /// The secrets of an access key.
@@ -75,6 +75,8 @@ pub struct VerifyOptions<'a> {
     pub virtual_bucket: Option<&'a str>,
     /// Whether presigned URLs of version 2 are refused.
     pub refuses_v2: bool,
+    /// Whether an Authorization header of version 2 is accepted.
+    pub accepts_header_v2: bool,
 }
 
 /// The authenticated sender of a request.
@@ -154,9 +156,9 @@ pub fn verify(
             signature(cache, secrets, head, options, &Claim { request, payload_hash, presigned: true })
         }
         AuthKind::PresignedV2(_) if options.refuses_v2 => Err(AuthError::UnsupportedVersion),
-        AuthKind::PresignedV2(claim) => {
-            verify_v2(secrets, head, &claim, options.virtual_bucket, options.now_unix_s)
-        }
+        AuthKind::PresignedV2(claim) => v2::verify_presigned(secrets, head, &claim, options),
+        AuthKind::HeaderV2(_) if !options.accepts_header_v2 => Err(AuthError::UnsupportedVersion),
+        AuthKind::HeaderV2(credentials) => v2::verify_header(secrets, head, credentials, options),
     }
 }
 
@@ -179,6 +181,7 @@ pub fn verify_query_api(
     let request = match parse_auth(head, Query::new(head.query()))? {
         AuthKind::Anonymous => return anonymous(head),
         AuthKind::Header(request) => request,
+        AuthKind::HeaderV2(_) => return Err(AuthError::UnsupportedVersion),
         AuthKind::Presigned { .. } | AuthKind::PresignedV2(_) => {
             return Err(AuthError::Query(Fault::Service));
         }
@@ -193,6 +196,7 @@ pub fn verify_query_api(
         service,
         virtual_bucket: None,
         refuses_v2: true,
+        accepts_header_v2: false,
     };
     signature(cache, secrets, head, &options, &Claim { request, payload_hash: &hash[..], presigned: false })
 }
@@ -204,15 +208,20 @@ struct Claim<'h> {
 }
 
 fn anonymous(head: &Head) -> Result<Authenticated, AuthError> {
+    Ok(Authenticated::Anonymous { payload: payload_without_signing_key(head)? })
+}
+
+/// Returns the payload mode of a request that has no key with which to verify signed chunks.
+pub(crate) fn payload_without_signing_key(head: &Head) -> Result<PayloadMode, AuthError> {
     let value = head.get_single("x-amz-content-sha256").map_err(|_| AuthError::BadContentSha256)?;
     let payload = value.map_or(Ok(PayloadMode::Unsigned), PayloadMode::parse)?.checked(head)?;
     if payload.is_chunk_signed() {
         return Err(AuthError::StreamingNeedsSignature);
     }
-    Ok(Authenticated::Anonymous { payload })
+    Ok(payload)
 }
 
-fn check_skew(request_unix_s: u64, server_unix_s: u64) -> Result<(), AuthError> {
+pub(crate) fn check_skew(request_unix_s: u64, server_unix_s: u64) -> Result<(), AuthError> {
     if request_unix_s.abs_diff(server_unix_s) > CLOCK_SKEW_SECONDS_MAX {
         return Err(AuthError::Skewed { request_unix_s, server_unix_s });
     }

@@ -17,7 +17,7 @@ use stria_s3::{
 };
 use stria_sigv4::{
     AuthError, Authenticated, FormSignature, PayloadMode, RegionPolicy, Verified, VerifyOptions, aws_chunked,
-    is_signed_in_v2, verify, verify_form, verify_query_api,
+    claims_v2, is_signed_in_v2, verify, verify_form, verify_query_api,
 };
 
 use crate::{conn::failure::named, context::CoreState};
@@ -47,13 +47,17 @@ pub fn authenticate<'a>(
         Op::PostObject if !head.contains("authorization") => return Ok((None, PayloadMode::Unsigned, None)),
         _ => {}
     }
-    let options = options(state, route.bucket.as_deref().filter(|_| route.virtual_host));
+    let options = VerifyOptions {
+        // Policies learn the signature version of a form from its fields alone.
+        accepts_header_v2: state.shared.accepts_header_v2 && route.op() != Op::PostObject,
+        ..options(state, route.bucket.as_deref().filter(|_| route.virtual_host))
+    };
     let who = verify(&mut state.keys.borrow_mut(), identities, head, &options);
     let decoded = |decoder: Result<aws_chunked::Decoder, stria_sigv4::StreamError>| {
         decoder.map(Some).map_err(|error| named(error.code_name(), error.message()))
     };
-    let who = who.map_err(|error| auth_error(&error))?;
-    check_is_signed(route)?;
+    let who = who.map_err(|error| s3_auth_error(state, head, &error))?;
+    check_is_signed(head, route)?;
     match who {
         // Anonymous requests are authorized by policies and ACLs. Unimplemented operations are
         // denied here.
@@ -77,8 +81,24 @@ pub fn authenticate<'a>(
     }
 }
 
-/// Returns the options for verifying S3 signatures. `virtual_bucket` is the bucket in the host
-/// name, if any.
+/// Converts the error of an S3 request, and names the option that would admit its signature.
+fn s3_auth_error(state: &CoreState, head: &Head, error: &AuthError) -> S3Error {
+    let is_disabled = *error == AuthError::UnsupportedVersion
+        && !state.shared.accepts_header_v2
+        && head.contains("authorization")
+        && claims_v2(head);
+    if !is_disabled {
+        return auth_error(error);
+    }
+    // The message stays that of S3, because s3cmd compares it before it switches to version 4.
+    auth_error(error).with(
+        "Hint",
+        b"Configure the client for signature version 4, or start the server with --signature-v2 true.",
+    )
+}
+
+/// Returns the options for verifying signatures. `virtual_bucket` is the bucket in the host name,
+/// if any. SigV2 headers are refused, because they cover too little of the APIs other than S3.
 pub(super) fn options<'o>(state: &CoreState, virtual_bucket: Option<&'o str>) -> VerifyOptions<'o> {
     VerifyOptions {
         now_unix_s: state.now_ms() / 1000,
@@ -86,13 +106,14 @@ pub(super) fn options<'o>(state: &CoreState, virtual_bucket: Option<&'o str>) ->
         service: "s3",
         virtual_bucket,
         refuses_v2: state.shared.refuses_v2,
+        accepts_header_v2: false,
     }
 }
 
-/// Rejects a SigV2 presigned URL whose operation is selected by a parameter that SigV2 does not
-/// sign. Anyone who has the URL could have added it.
-fn check_is_signed(route: &Route<'_>) -> Result<(), S3Error> {
-    if !route.query.contains("AWSAccessKeyId") {
+/// Rejects a SigV2 request whose operation is selected by a parameter that SigV2 does not sign.
+/// Anyone who has the URL, or has seen the request, could have added it.
+fn check_is_signed(head: &Head, route: &Route<'_>) -> Result<(), S3Error> {
+    if route.query.raw().is_empty() || !claims_v2(head) {
         return Ok(());
     }
     let is_asked = |one: &&SubResource| SubResourceSet::of(&[**one]).is_subset(route.operation.query);
@@ -101,7 +122,8 @@ fn check_is_signed(route: &Route<'_>) -> Result<(), S3Error> {
     match SubResource::ALL.iter().filter(is_asked).find(|one| !is_safe(one)) {
         None => Ok(()),
         Some(one) => {
-            let message = "Signature version 2 does not cover this parameter. Sign the URL with version 4.";
+            let message =
+                "Signature version 2 does not cover this parameter. Sign the request with version 4.";
             Err(S3Error::new(ErrorCode::AccessDenied, message).with("Parameter", one.name().as_bytes()))
         }
     }

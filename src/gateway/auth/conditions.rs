@@ -188,12 +188,15 @@ impl<'a> ConditionContext<'a> {
         })
     }
 
-    /// The signature version of the request, as policies name it: version 2 shows in a parameter of
-    /// a presigned URL, or in a field of a form.
+    /// The signature version of the request, as policies name it: version 2 shows in a header, in a
+    /// parameter of a presigned URL, or in a field of a form.
     fn signature_version(&self) -> &'static str {
         let is_v2 = match self.request.route.op() {
             Op::PostObject => self.request.head.contains("awsaccesskeyid"),
-            _ => self.query().contains("AWSAccessKeyId"),
+            _ => {
+                self.request.budget.spend(10 * self.request.head.header_count());
+                self.query().contains("AWSAccessKeyId") || stria_sigv4::claims_v2(self.request.head)
+            }
         };
         if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }
     }

@@ -232,10 +232,11 @@ impl LogLine {
         let header = |name| head?.get(name);
         let query = Query::new(head.map(|head| head.query()).unwrap_or_default());
         let method = head.and_then(|head| word(head.method_bytes())).unwrap_or_default();
+        let claims_v2 = head.is_some_and(stria_sigv4::claims_v2);
         let (is_v2, authentication) = match entry.operation {
             Some(Op::PostObject) => (subject.is_v2_form, "HtmlForm"),
-            _ if header("authorization").is_some() => (false, "AuthHeader"),
-            _ => (query.contains("AWSAccessKeyId"), "QueryString"),
+            _ if header("authorization").is_some() => (claims_v2, "AuthHeader"),
+            _ => (claims_v2, "QueryString"),
         };
         let is_signed = subject.requester().is_some();
         Self {

@@ -128,6 +128,8 @@ pub struct Shared {
     pub is_tls: bool,
     /// Whether presigned URLs of signature version 2 are rejected.
     pub refuses_v2: bool,
+    /// Whether S3 requests may have signature version 2 in their Authorization header.
+    pub accepts_header_v2: bool,
     /// Whether encryption keys of clients (SSE-C) are accepted over plain HTTP.
     pub ssec_over_http: bool,
     /// The encryption of new objects in the buckets that have no default.

@@ -34,6 +34,7 @@ pub fn signer<B>(request: &Request<B>, secrets: &dyn SecretSource) -> Option<Ver
         service: SERVICE,
         virtual_bucket: None,
         refuses_v2: true,
+        accepts_header_v2: false,
     };
     match verify(&mut KeyCache::new(), secrets, &head, &options) {
         Ok(Authenticated::Signed(verified)) if !verified.presigned => Some(verified),

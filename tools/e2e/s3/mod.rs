@@ -22,6 +22,7 @@ pub mod presigned;
 pub mod ranges;
 pub mod receipts;
 pub mod select;
+pub mod signature_v2;
 pub mod sub_resources;
 pub mod tls;
 pub mod versions;

@@ -5,8 +5,9 @@ use stria_harness::{
     server::{ACCESS_KEY, SECRET_KEY},
     *,
 };
-use stria_s3::checksum::{Algorithm, Hasher, base64_encode};
 use stria_sigv4::sign::Request as Signable;
+
+use super::signature_v2::signature_v2;
 
 fn presign(method: &'static str, target: &str, expires_s: u64, unix_s: u64) -> String {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -109,16 +110,11 @@ fn headers_do_not_replace_signed_conditions() {
 /// A presigned URL of signature version 2. `headers` are signed, too, and become parameters of the
 /// URL.
 pub fn presign_v2(method: &str, target: &str, headers: &[(&str, &str)]) -> String {
-    let sha1 = |start: u8, text: &[u8]| {
-        let mut block = [start; 64];
-        SECRET_KEY.bytes().zip(&mut block).for_each(|(byte, pad)| *pad ^= byte);
-        Hasher::of(Algorithm::Sha1, &[&block, text].concat()).digest.as_bytes().to_vec()
-    };
     let expires = now() + 60;
     let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
     let text = format!("{method}\n\n\n{expires}\n{lines}{target}");
-    let signature = base64_encode(&sha1(0x5c, &sha1(0x36, text.as_bytes())));
-    let signature = signature.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
+    let signature =
+        signature_v2(SECRET_KEY, &text).replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
     let parameters: String = headers.iter().map(|(name, value)| format!("&{name}={value}")).collect();
     format!("{target}?AWSAccessKeyId={ACCESS_KEY}&Expires={expires}&Signature={signature}{parameters}")
 }

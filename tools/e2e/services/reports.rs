@@ -6,7 +6,7 @@ use stria_harness::{
     *,
 };
 
-use crate::s3::presigned::presign_v2;
+use crate::s3::{presigned::presign_v2, signature_v2::signed_v2};
 
 pub(super) fn logging(bucket: &str, target: &str) -> Request {
     let enabled = format!("<TargetBucket>{target}</TargetBucket><TargetPrefix>log/</TargetPrefix>");
@@ -98,7 +98,7 @@ fn objects_that_no_url_names_appear_in_the_access_log() {
 
 #[test]
 fn the_access_log_tells_how_a_request_was_authorized() {
-    let store = Store::start(&["--access-log-interval", "1s"]);
+    let store = Store::start(&["--access-log-interval", "1s", "--signature-v2=true"]);
     store.ok(put("/docs", "").with("x-amz-object-ownership", "ObjectWriter"));
     for request in [delete("/docs?publicAccessBlock"), put("/logs", ""), logging("docs", "logs")] {
         store.ok(request);
@@ -107,6 +107,7 @@ fn the_access_log_tells_how_a_request_was_authorized() {
     store.ok(put("/docs/private", ""));
     fetch(&store, "/docs/public").expect(200);
     fetch(&store, &presign_v2("GET", "/docs/private", &[])).expect(200);
+    signed_v2(head("/docs/private")).send_anonymously_to(store.ports.s3).expect(200);
     for (words, acl_required) in [
         ("REST.PUT.OBJECT public", "Yes"),
         ("REST.GET.OBJECT public", "Yes"),
@@ -116,6 +117,7 @@ fn the_access_log_tells_how_a_request_was_authorized() {
         assert_eq!(line_with(&store, words).last().unwrap(), acl_required, "{words}");
     }
     assert!(line_with(&store, "REST.GET.OBJECT private").join(" ").contains(" SigV2 - QueryString "));
+    assert!(line_with(&store, "REST.HEAD.OBJECT private").join(" ").contains(" SigV2 - AuthHeader "));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use super::{
     kms::under,
     replication::{MARKERS, rule},
 };
+use crate::s3::signature_v2::signed_v2_for;
 
 /// Waits until both sites list the same `count` versions of `docs`.
 #[track_caller]
@@ -154,10 +155,13 @@ fn bucket_modes_decide_where_requests_are_served() {
     }
     assert_eq!(served_by(get("/docs?uploads").with("x-stria-consistency", "strong")), "west");
     assert_eq!(west.ok(head("/docs/k")).must("x-stria-home-region"), "east");
-    let listed = "<Delete><Object><Key>k</Key><ETag>*</ETag></Object></Delete>";
-    let md5 = stria_s3::checksum::Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64();
-    let conditional = west.ok(post("/docs?delete", listed).with("content-md5", &md5));
-    assert_eq!(conditional.element("Code").as_deref(), Some("NotImplemented"), "this copy may be stale");
+    assert_eq!(served_by(delete("/docs/never").with("x-amz-if-match-size", "0")), "east");
+    for condition in ["<ETag>*</ETag>", "<Size>0</Size>"] {
+        let listed = format!("<Delete><Object><Key>k</Key>{condition}</Object></Delete>");
+        let md5 = stria_s3::checksum::Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64();
+        let conditional = west.ok(post("/docs?delete", listed).with("content-md5", &md5));
+        assert_eq!(conditional.element("Code").as_deref(), Some("NotImplemented"), "this copy may be stale");
+    }
     set_mode(&east, &west, "docs", "home");
     assert_eq!(served_by(put("/docs/k", body(3 << 20, 1)).payload(Payload::Chunks)), "east");
     let summed = Payload::UnsignedChunksTrailer(Algorithm::Crc32c);
@@ -184,7 +188,7 @@ fn bucket_modes_decide_where_requests_are_served() {
 
 #[test]
 fn the_home_site_sees_how_a_proxied_request_was_signed() {
-    let (east, west) = pair(&[]);
+    let (east, west) = pair(&["--signature-v2=true"]);
     set_mode(&east, &west, "docs", "home");
     // Only the home site can decide this for a part, because it has the upload.
     let deny = r#"{"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject",
@@ -203,6 +207,18 @@ fn the_home_site_sees_how_a_proxied_request_was_signed() {
     west.ok(signed_twice.clone());
     west.ok(put("/docs?policy", deny.replace("REST-QUERY-STRING", "POST")));
     west.send(signed_twice).expect_error(403, "AccessDenied");
+
+    let part_v2 = || {
+        signed_v2_for(part(), &format!("/docs/k?partNumber=1&uploadId={id}"))
+            .send_anonymously_to(west.ports.s3)
+    };
+    assert_eq!(part_v2().expect(200).must("x-stria-served-by"), "east");
+    west.ok(put(
+        "/docs?policy",
+        deny.replace("authType", "signatureversion").replace("REST-QUERY-STRING", "AWS"),
+    ));
+    west.ok(part());
+    part_v2().expect_error(403, "AccessDenied");
 }
 
 #[test]

@@ -24,6 +24,7 @@ const OPTIONS: VerifyOptions<'static> = VerifyOptions {
     service: "s3",
     virtual_bucket: Some("bkt"),
     refuses_v2: false,
+    accepts_header_v2: true,
 };
 
 fn check(head: &Head) -> Result<Authenticated, AuthError> {

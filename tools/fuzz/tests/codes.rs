@@ -21,6 +21,7 @@ fn every_authentication_error_has_an_s3_code() {
         AuthError::PayloadNotImplemented,
         AuthError::StreamingNeedsSignature,
         AuthError::HeaderNotSigned("".into()),
+        AuthError::HeaderV2,
         AuthError::BadUri,
         AuthError::Skewed { request_unix_s: 0, server_unix_s: 0 },
         AuthError::NotYetValid,

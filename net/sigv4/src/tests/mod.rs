@@ -48,6 +48,7 @@ fn verify_at(head: &Head, now_unix_s: u64) -> Result<Authenticated, AuthError> {
         service: "s3",
         virtual_bucket: None,
         refuses_v2: false,
+        accepts_header_v2: false,
     };
     crate::verify(&mut KeyCache::new(), &secrets, head, &options)
 }

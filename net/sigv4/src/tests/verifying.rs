@@ -112,6 +112,7 @@ fn one_signing_key_serves_many_requests_until_the_secret_changes() {
         service: "s3",
         virtual_bucket: None,
         refuses_v2: false,
+        accepts_header_v2: false,
     };
     for _ in 0..3 {
         let secrets = OneKey { access_key: ACCESS_KEY, secret: SECRET };
@@ -136,6 +137,7 @@ fn temporary_keys_need_their_token() {
         service: "s3",
         virtual_bucket: None,
         refuses_v2: false,
+        accepts_header_v2: false,
     };
     for (token, good) in [(Some("token"), true), (Some("other"), false), (None, false)] {
         let signer = Signer { session_token: token, ..SIGNER };

@@ -105,7 +105,7 @@ fn authenticate<'a>(
     route: &Route<'_>,
     input: &ConnectionInput,
 ) -> Result<(Option<&'a Identity>, PayloadMode, Option<stria_sigv4::aws_chunked::Decoder>), S3Error> {
-    if Query::new(head.query()).contains("AWSAccessKeyId") {
+    if stria_sigv4::claims_v2(head) {
         return Err(bearer::unauthorized("Signature version 2 does not cover the parameters of this API."));
     }
     match bearer::authenticate(state, identities, head, input.peer())? {

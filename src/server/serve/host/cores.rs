@@ -203,6 +203,7 @@ fn shared(
         keyring: identity.keyring.clone(),
         is_tls: config.tls.is_some(),
         refuses_v2: !config.presigned_v2,
+        accepts_header_v2: config.signature_v2,
         ssec_over_http: config.ssec_over_http,
         default_encryption: config.encrypt_by_default.then_some(stria_bucket::DefaultEncryption::Server),
         bearer_over_http: config.bearer_over_http,
