@@ -181,6 +181,7 @@ fn setup(options: &Options, data: &Path) -> Result<Setup, Box<dyn Error>> {
         "--bucket-defaults=classic",
         "--kms-key=testkey-1",
         "--kms-key=testkey-2",
+        "--signature-v2=true",
         "--ssec-over-http=true",
     ]))
 }
