@@ -14,7 +14,7 @@ use stria_base::{
     consistency::{Consistency, ReadConsistency, WriteConsistency},
 };
 use stria_datadir::{
-    DriveRecords, SECRET_FILE,
+    DriveRecords, MEMBER_FILE, SECRET_FILE,
     drives::{DrivesConfig, record::DriveRecord},
 };
 use stria_meta::raft::RaftTuning;
@@ -23,6 +23,7 @@ use stria_placement::{DriveId, Location};
 
 use super::{
     Sync,
+    host_id::GivenHostId,
     resolve::{ConfigError, DEFAULT, Reader},
 };
 
@@ -30,6 +31,8 @@ use super::{
 const HOSTS_MIN: usize = 3;
 /// The fewest seeds of a host with `--drive`. Such hosts tolerate the failure of a drive.
 const HOSTS_WITH_DRIVES_MIN: usize = 2;
+/// The number of hosts of a pair.
+pub(super) const PAIR_HOSTS: usize = 2;
 /// Prefix of the seed `broadcast:N`, which selects discovery by broadcast.
 const BROADCAST: &str = "broadcast";
 /// Prefix of the seed `dns:N:NAME`, which selects discovery by DNS.
@@ -54,6 +57,8 @@ pub struct Search {
 pub struct ClusterConfig {
     /// The host's id. In the copy of the options that each drive gets, it is that drive's id.
     pub id: DriveId,
+    /// The name that was given for the host's id, if any.
+    pub name: Option<String>,
     /// The peer addresses of the cluster's hosts, as `HOST:PORT`. Without a join token, this host
     /// must be among them. Seeds are optional once the host has joined and its data directory has
     /// the secret.
@@ -65,13 +70,19 @@ pub struct ClusterConfig {
     /// Whether the host joins as a witness, which votes but stores no objects. Only read at the
     /// first join.
     pub is_witness: bool,
+    /// Whether the host leaves the Raft leadership to another one if it can.
+    pub is_secondary: bool,
+    /// The number of replicas of a cluster that this host creates; `None` for the default.
+    pub replicas: Option<u8>,
+    /// Whether a cluster that this host creates is a pair.
+    pub is_pair: bool,
     /// The host's zone; empty if unknown.
     pub zone: String,
     /// The host's region, rack and name.
     pub location: Location,
     /// Each drive's share of the data, relative to the others; 0 to derive it from the capacity.
     pub weight: u16,
-    /// Whether to bootstrap a cluster from this standalone store.
+    /// Whether to bootstrap a cluster alone, from a standalone store or an empty directory.
     pub bootstraps: bool,
     /// Maximum rate of rebuilds and moves into each drive, in bytes per second.
     pub rebalance_bytes_per_s: Option<u64>,
@@ -83,6 +94,12 @@ pub struct ClusterConfig {
     pub consistency: Consistency,
     /// Replication lag from which writes at the level `replicated` wait for their commit.
     pub async_lag_max: Duration,
+    /// Timeout for opening a data connection to another host.
+    pub connect_timeout: Duration,
+    /// How long a client's request waits for the response of its primary.
+    pub request_timeout: Duration,
+    /// The interval of the load balancer's health checks.
+    pub health_check_interval: Duration,
     /// The cluster secret; `None` while this host has only a join token.
     pub secret: Option<Secret>,
     /// The file from which the secret was read; `None` if it was passed directly.
@@ -92,10 +109,11 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// Returns the host in `--location`, or else the machine's host name.
+    /// Returns the name in `--node-id`, else the host in `--location`, else the machine's name.
     #[must_use]
     pub fn host_name(&self) -> String {
-        if self.location.host.is_empty() { crate::machine::host_name() } else { self.location.host.clone() }
+        let located = Some(&self.location.host).filter(|host| !host.is_empty());
+        self.name.as_ref().or(located).cloned().unwrap_or_else(crate::machine::host_name)
     }
 
     /// Returns the cluster secret.
@@ -156,19 +174,14 @@ pub(super) fn read(
     drives: Option<&DrivesConfig>,
 ) -> Result<Option<ClusterConfig>, ConfigError> {
     let token = token(read)?;
-    let search = search(read)?;
-    let seeds_min = if drives.is_some() { HOSTS_WITH_DRIVES_MIN } else { HOSTS_MIN };
+    let hosts_min = if read.bool("pair")? { PAIR_HOSTS } else { HOSTS_MIN };
+    let search = search(read, hosts_min)?;
+    let seeds_min = if drives.is_some() { HOSTS_WITH_DRIVES_MIN } else { hosts_min };
     let seeds = if search.is_some() { Vec::new() } else { seeds(read, token.as_ref(), seeds_min)? };
     let data = PathBuf::from(read.text("data").expect("it has a default").0);
-    let number = read.text("node-id");
     let is_alone = seeds.is_empty() && search.is_none() && token.is_none();
-    if is_alone && drives.is_none() && !(number.is_some() && data.join(SECRET_FILE).exists()) {
+    if is_alone && drives.is_none() && !is_member_without_seeds(read, &data)? {
         return check_standalone(read).map(|()| None);
-    }
-    if number.is_none() && !(is_alone && drives.is_some()) {
-        let why =
-            "seeds or a join token are set, but no host id\nhint: give each host a unique id with --node-id";
-        return Err(ConfigError::Cluster(why));
     }
     if sync != Sync::Always {
         let why = "a host in a cluster must make writes durable before it acknowledges them\nhint: remove --sync and --preset, or set sync = always";
@@ -179,24 +192,22 @@ pub(super) fn read(
         let why = "a join token cannot be combined with --bootstrap or with broadcast or DNS seeds\nhint: use only the token to join an existing cluster; remove it to create a new one";
         return Err(ConfigError::Cluster(why));
     }
-    let id = DriveId(match drives {
-        Some(drives) => drives.host_id.unwrap_or(1),
-        None => read.count("node-id")? as u16,
-    });
-    // The initial hosts would not wait for a host with a higher id, and would bootstrap a second
-    // cluster.
-    if bootstraps && search.as_ref().is_some_and(|search| id.0 > search.initial_hosts) {
-        let why = "with broadcast or DNS seeds, only hosts 1 to N can bootstrap the cluster\nhint: start the server that has the objects with --node-id 1";
-        return Err(ConfigError::Cluster(why));
-    }
+    let id = match drives {
+        Some(drives) if is_alone && drives.host_id.is_none() => GivenHostId { number: 1, name: None },
+        _ => host_id(read, search.as_ref())?,
+    };
     let (secret, secret_file) = given_secret(read)?;
     let (zone, location) = location(read)?;
     let config = ClusterConfig {
-        id,
+        id: DriveId(id.number),
+        name: id.name,
         seeds,
         listen: listen(read, search.as_ref(), token.as_ref())?,
         search,
         is_witness: read.bool("witness")?,
+        is_secondary: read.bool("secondary")?,
+        replicas: read.choice("replicas")?.map(|nth| [2, 3, 5][nth]),
+        is_pair: read.bool("pair")?,
         zone,
         location,
         weight: read.count("weight")? as u16,
@@ -206,6 +217,9 @@ pub(super) fn read(
             write: level(read, "write-consistency", WriteConsistency::parse, WriteConsistency::NAMES)?,
         },
         async_lag_max: Duration::from_millis(read.count("async-lag-ms")?),
+        connect_timeout: Duration::from_millis(read.count("peer-connect-timeout-ms")?),
+        request_timeout: Duration::from_millis(read.count("peer-request-timeout-ms")?),
+        health_check_interval: Duration::from_secs(read.duration("health-check-interval")?),
         rebalance_bytes_per_s: read.size("rebalance-rate")?,
         raft: raft(read)?,
         phi_threshold: read.count("phi-threshold")? as u8,
@@ -213,21 +227,68 @@ pub(super) fn read(
         secret_file,
         token,
     };
+    check_roles(&config)?;
     if drives.is_some() { Ok(Some(config)) } else { config.with_stored_secret(&data).map(Some) }
+}
+
+fn has_secret(read: &Reader<'_>) -> bool {
+    let is_given = |name| read.text(name).is_some_and(|(text, _)| !text.is_empty());
+    is_given("cluster-secret") || is_given("cluster-secret-file")
+}
+
+/// Whether a host with `--data` that names no other host creates a cluster, or belongs to one.
+fn is_member_without_seeds(read: &Reader<'_>, data: &Path) -> Result<bool, ConfigError> {
+    let has_joined =
+        || data.join(SECRET_FILE).exists() || has_secret(read) && data.join(MEMBER_FILE).exists();
+    Ok(read.text("node-id").is_some() && (read.bool("bootstrap")? || has_joined()))
+}
+
+fn host_id(read: &Reader<'_>, search: Option<&Search>) -> Result<GivenHostId, ConfigError> {
+    let why =
+        "seeds or a join token are set, but no host id\nhint: give each host a unique id with --node-id";
+    let id = GivenHostId::read(read)?.ok_or(ConfigError::Cluster(why))?;
+    let Some(search) = search else { return Ok(id) };
+    if id.is_hashed() {
+        let why = "with broadcast or DNS seeds, hosts 1 to N create the cluster, but this host's name has no number\nhint: use names such as node-1, or list the seeds";
+        return Err(ConfigError::Cluster(why));
+    }
+    // The initial hosts would not wait for a host with a higher id, and would bootstrap a second
+    // cluster.
+    if read.bool("bootstrap")? && id.number > search.initial_hosts {
+        let why = "with broadcast or DNS seeds, only hosts 1 to N can bootstrap the cluster\nhint: start the server that has the objects with --node-id 1";
+        return Err(ConfigError::Cluster(why));
+    }
+    Ok(id)
+}
+
+/// Rejects roles that the host cannot have together, or with its seeds.
+fn check_roles(config: &ClusterConfig) -> Result<(), ConfigError> {
+    let hosts = config.search.as_ref().map_or(config.seeds.len(), |search| search.initial_hosts.into());
+    if config.is_pair && (config.is_witness || hosts > PAIR_HOSTS && config.token.is_none()) {
+        let why = "a pair consists of exactly two hosts, neither of which is a witness\nhint: remove --pair, or list two storage hosts as seeds";
+        return Err(ConfigError::Cluster(why));
+    }
+    if config.bootstraps && config.is_witness {
+        let why = "a witness stores nothing, so it cannot create a cluster alone\nhint: pass --bootstrap to a storage host";
+        return Err(ConfigError::Cluster(why));
+    }
+    Ok(())
 }
 
 /// Rejects the options that only a host in a cluster may have.
 fn check_standalone(read: &Reader<'_>) -> Result<(), ConfigError> {
     let number = read.text("node-id");
-    let is_given = |name| read.text(name).is_some_and(|(text, _)| !text.is_empty());
-    let is_meant = number.is_some() && (is_given("cluster-secret") || is_given("cluster-secret-file"));
+    let is_meant = number.is_some() && has_secret(read);
     // Other software also sets `NODE_ID`, so that variable alone is not an error.
     match number.filter(|(_, source)| source != "NODE_ID") {
         None if is_meant => Err(ConfigError::Cluster(
             "a cluster secret is set, but no seeds\nhint: set --seeds to the addresses of all hosts, or remove the secret to run standalone",
         )),
         None if read.bool("bootstrap")? => Err(ConfigError::Cluster(
-            "--bootstrap is set, but no seeds\nhint: also set --seeds, --node-id and the cluster secret, or remove --bootstrap to run standalone",
+            "--bootstrap is set, but no host id\nhint: also set --node-id and the cluster secret, or remove --bootstrap to run standalone",
+        )),
+        None if read.bool("pair")? || read.text("replicas").is_some() => Err(ConfigError::Cluster(
+            "--pair and --replicas need a cluster\nhint: set --seeds to the addresses of all hosts, or remove them to run standalone",
         )),
         None => Ok(()),
         Some(given) => {
@@ -312,7 +373,7 @@ fn given_seeds(read: &Reader<'_>) -> (Vec<String>, String) {
 }
 
 /// Parses discovery seeds; `None` if the seeds are addresses.
-fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
+fn search(read: &Reader<'_>, hosts_min: usize) -> Result<Option<Search>, ConfigError> {
     let (seeds, source) = given_seeds(read);
     let is_search = |seed: &String| match seed.split_once(':').unwrap_or((seed, "")) {
         // In a list of addresses, `dns` or `srv` may be a host name.
@@ -323,12 +384,12 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         return Ok(None);
     }
     match parse_search(&seeds[0]) {
-        Some(search) if seeds.len() == 1 && usize::from(search.initial_hosts) >= HOSTS_MIN => {
+        Some(search) if seeds.len() == 1 && usize::from(search.initial_hosts) >= hosts_min => {
             Ok(Some(search))
         }
         _ => {
             let wanted = format!(
-                "use {BROADCAST}:3[:IP:PORT], {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {HOSTS_MIN}) is the number of hosts that bootstrap the cluster; without SRV records, the port is taken from node-listen"
+                "use {BROADCAST}:3[:IP:PORT], {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {hosts_min}) is the number of hosts that bootstrap the cluster; without SRV records, the port is taken from node-listen"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }
@@ -374,7 +435,7 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>, min: usize) -> Result<Vec
     }
     if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(min) {
         let wanted = format!(
-            "list {min} or more different hosts, including this one, because fewer cannot tolerate a failure; for a DNS name that resolves to all hosts, use {DNS}:{HOSTS_MIN}:NAME"
+            "list {min} or more different hosts, including this one, because fewer cannot tolerate a failure; for two hosts, pass --pair true; for a DNS name that resolves to all hosts, use {DNS}:{HOSTS_MIN}:NAME"
         );
         return Reader::wrong(NAME, (seeds.join(","), source), wanted);
     }

@@ -6,6 +6,7 @@ use stria_datadir::drives::{DRIVE_ID_STRIDE, DriveSpec, DrivesConfig};
 
 use super::{
     ClusterConfig, Sync,
+    host_id::GivenHostId,
     resolve::{ConfigError, Reader},
 };
 
@@ -84,7 +85,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
         ),
         (
             read.bool("witness")? || read.bool("bootstrap")?,
-            "--witness and --bootstrap cannot be combined with --drive\nhint: use --data for that host",
+            "--witness and --bootstrap cannot be combined with --drive\nhint: use --data for that host; a host with --drive creates a cluster alone if it has no seeds",
         ),
     ];
     if let Some((_, why)) = conflicts.into_iter().find(|(applies, _)| *applies) {
@@ -92,9 +93,9 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
     }
     // Other software also sets `NODE_ID`, so it counts only for a server that joins others.
     let given = read.text("node-id").filter(|(_, source)| source != "NODE_ID" || joins_other_servers(read));
-    let host_id = given.map(|given| match given.0.parse() {
-        Ok(id @ 1..DRIVE_ID_STRIDE) => Ok(id),
-        _ => Reader::wrong("node-id", given, "with --drive, use an id from 1 to 255".to_owned()),
+    let host_id = given.map(|given| match GivenHostId::read(read) {
+        Ok(Some(GivenHostId { number: id @ 1..DRIVE_ID_STRIDE, .. })) => Ok(id),
+        _ => Reader::wrong("node-id", given, "with --drive, use an id from 1 to 255, or a name".to_owned()),
     });
     Ok(Some(DrivesConfig {
         drives,

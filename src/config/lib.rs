@@ -14,6 +14,7 @@ mod drives;
 mod encryption;
 mod environment;
 mod file;
+mod host_id;
 mod identity;
 pub mod logins;
 pub mod machine;
@@ -147,6 +148,8 @@ pub struct Config {
     pub admin_listen: SocketAddr,
     /// Host in the option `admin-listen`, as the operator wrote it.
     pub admin_name: Option<String>,
+    /// Address of a further port that serves only the metrics; `None` without one.
+    pub metrics_listen: Option<SocketAddr>,
     /// Whether the admin port requires TLS, and commands use it.
     pub admin_tls: bool,
     /// The options of the web console; `None` if it is off.
@@ -256,8 +259,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the name by which operators know this host: the one in `--location`, or else the
-    /// machine's.
+    /// Returns the name by which operators know this host: the one in `--node-id` or
+    /// `--location`, or else the machine's.
     #[must_use]
     pub fn host_name(&self) -> String {
         self.cluster.as_ref().map_or_else(machine::host_name, ClusterConfig::host_name)

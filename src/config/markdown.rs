@@ -98,15 +98,17 @@ fn variables() -> String {
          On every server, `ENABLE_ENCRYPTION` stands for `--encrypt-by-default`. If it is set, `ENCRYPTION_KEY` stands for `--kms-secret-key`.\n\
          The keys `enabled` and `master_key` of the file's table `[storage.encryption]` stand for the same two options, and so do\n\
          `STRIA__STORAGE__ENCRYPTION__ENABLED` and `STRIA__STORAGE__ENCRYPTION__MASTER_KEY`.\n\n\
-         A host in a cluster also reads these variables, which are common in deployment templates. A value that would weaken the cluster's guarantees is an error.\n\n\
+         A host in a cluster also reads these variables, which are common in deployment templates. A value that would weaken the cluster's guarantees is an error.\n\
+         A timeout or interval outside the range of its option is replaced by the nearest value, with a warning.\n\
+         With `CLUSTER_ENABLED` and `--data`, but without a secret or a join token, the cluster secret derives from `ENCRYPTION_KEY`.\n\n\
          | variable | |\n|---|---|\n",
     );
     for (name, effect) in VARIABLES {
         let effect = match effect {
-            Effect::Sets(option) => format!("`--{option}`"),
+            Effect::Sets(option) | Effect::Fills(option) => format!("`--{option}`"),
             Effect::SetsPort(option) => format!("the port of `--{option}`"),
             Effect::Is(words, why) => format!("`{}`: {why}", words.join("`, `")),
-            Effect::None(why) => format!("no effect (a warning is logged): {why}"),
+            Effect::Other(effect) => (*effect).to_owned(),
         };
         text.push_str(&format!("| `{name}` | {effect} |\n"));
     }

@@ -166,8 +166,12 @@ pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
         let many = matches!(option.kind, Kind::Paths | Kind::Texts);
         let action = if many { ArgAction::Append } else { ArgAction::Set };
         heading = HEADINGS.iter().find(|(first, _)| *first == option.name).map(|(_, text)| *text).or(heading);
+        let may_be_bare = |arg: Arg| match option.name {
+            "bootstrap" => arg.num_args(0..=1).default_missing_value("true"),
+            _ => arg,
+        };
         command.arg(
-            Arg::new(option.name)
+            may_be_bare(Arg::new(option.name))
                 .long(option.name)
                 .value_name(option.value)
                 .action(action)
@@ -236,6 +240,7 @@ fn resolve_selected(
     notes.extend(super::variables::read(&mut values, env)?);
     setup.remote.extend(minio::webhooks(env));
     let config = build(&values)?;
+    notes.extend(super::variables::check_connections(&config, env)?);
     setup.default_window_s = config.setup.default_window_s;
     Ok(Config { identities, setup, notes, file_with_secrets, ..config })
 }
@@ -441,6 +446,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         devices: drives::paths(&read, "device")?.into_iter().map(PathBuf::from).collect(),
         listen: read.address("listen")?,
         admin_listen: admin_address(&read, read.address("listen")?)?,
+        metrics_listen: metrics_address(&read)?,
         admin_name: read.text("admin-listen").and_then(|(text, _)| Some(text.rsplit_once(':')?.0.to_owned())),
         console: super::console::read(&read)?,
         cores: cores(&read)?,
@@ -543,6 +549,21 @@ fn admin_address(read: &Reader<'_>, listen: SocketAddr) -> Result<SocketAddr, Co
         return Reader::wrong(NAME, given, "the S3 port uses this address; choose another port".to_owned());
     }
     Ok(admin)
+}
+
+/// Address of the port that serves only metrics; `None` if the admin port suffices.
+fn metrics_address(read: &Reader<'_>) -> Result<Option<SocketAddr>, ConfigError> {
+    const NAME: &str = "metrics-port";
+    let port = read.count(NAME)? as u16;
+    if port == 0 {
+        return Ok(None);
+    }
+    if port == read.address("listen")?.port() {
+        let given = read.text(NAME).expect("it has a default");
+        return Reader::wrong(NAME, given, "this is the S3 port; choose another".to_owned());
+    }
+    let admin = read.address("admin-listen")?;
+    Ok((port != admin.port()).then(|| SocketAddr::new(admin.ip(), port)))
 }
 
 pub(super) fn networks(read: &Reader<'_>, name: &'static str) -> Result<Vec<Network>, ConfigError> {

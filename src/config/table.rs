@@ -77,6 +77,13 @@ const SERVER_OPTIONS: &[OptionRow] = &[
         "Serve /metrics to anyone if there is no --metrics-token; false under `stria server`",
     ),
     row(
+        "metrics-port",
+        "PORT",
+        Kind::Count { min: 0, max: u16::MAX as u64 },
+        "0",
+        "Also serve /metrics, and nothing else, on this port of the address in --admin-listen; 0 for no such port",
+    ),
+    row(
         "cores",
         "N",
         Kind::Count { min: 0, max: 1024 },
@@ -428,10 +435,10 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         alias: "NODE_ID",
         ..row(
             "node-id",
-            "N",
-            Kind::Count { min: 1, max: u16::MAX as u64 },
+            "ID",
+            Kind::Text,
             "",
-            "Unique and permanent id of this host in its cluster; pod:NAME-K means K + 1, for the pods of a StatefulSet",
+            "Unique and permanent id of this host in its cluster: a number from 1 to 65535, or a name such as node-1 or alpha, which stands for a number up to 255. pod:NAME-K means K + 1, for the pods of a StatefulSet",
         )
     },
     OptionRow {
@@ -442,6 +449,27 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
             Kind::Texts,
             "",
             "Peer addresses of all hosts, including this one. Use broadcast:N[:IP:PORT] to discover hosts 1 to N on the local network, or dns:N:NAME or srv:N:NAME to discover them by the address or SRV records of a DNS name. Without seeds the server runs standalone",
+        )
+    },
+    row("cluster-name", "NAME", Kind::Text, "", "Name of the cluster in the banner and in stria_build_info"),
+    OptionRow {
+        scope: Scope::Store,
+        ..row(
+            "replicas",
+            "N",
+            Kind::Choice(&["2", "3", "5"]),
+            "",
+            "Number of replicas in a new cluster; by default 3, or more if erasure coding needs it. `stria cluster set replicas` changes it later",
+        )
+    },
+    OptionRow {
+        scope: Scope::Store,
+        ..row(
+            "pair",
+            "BOOL",
+            Kind::Bool,
+            "false",
+            "Create the cluster as a pair of two hosts, of which each serves reads alone, and neither writes alone. `stria cluster set pair` changes it later",
         )
     },
     row(
@@ -477,7 +505,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "BOOL",
         Kind::Bool,
         "false",
-        "Create a cluster from this standalone store and its objects; the other hosts must start with empty data directories",
+        "Create a cluster on this host alone, from an empty data directory or a standalone store; the other hosts join it with empty data directories. Give it to one host only",
     ),
     row(
         "witness",
@@ -485,6 +513,13 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         Kind::Bool,
         "false",
         "Vote in the cluster but store no objects; serves as the tie-breaker for two storage hosts",
+    ),
+    row(
+        "secondary",
+        "BOOL",
+        Kind::Bool,
+        "false",
+        "Hand the Raft leadership to another host once all voters are up; this host still stores objects and serves clients",
     ),
     row("zone", "NAME", Kind::Text, "", "Zone of this host; short for --location zone=NAME"),
     row(
@@ -528,6 +563,27 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         Kind::Count { min: 1, max: 16 },
         "16",
         "Maximum proposals per Raft log entry, and entries per message",
+    ),
+    row(
+        "peer-connect-timeout-ms",
+        "N",
+        Kind::Count { min: 100, max: 30_000 },
+        "1000",
+        "Milliseconds within which a data connection to another host must open",
+    ),
+    row(
+        "peer-request-timeout-ms",
+        "N",
+        Kind::Count { min: 1_000, max: 30_000 },
+        "30000",
+        "Milliseconds that a request waits for the response of its primary drive; a large body gets another second per 8 MiB",
+    ),
+    row(
+        "health-check-interval",
+        "TIME",
+        Kind::Duration { min_s: 1, max_s: 25 },
+        "4s",
+        "Interval of the load balancer's health checks on the S3 port; a host that gets such checks serves for two more intervals after a shutdown signal",
     ),
     row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Address for connections from other hosts"),
     row(

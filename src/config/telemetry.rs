@@ -15,6 +15,8 @@ pub struct TelemetryConfig {
     pub metrics_token: Option<Secret>,
     /// Whether anyone may read `/metrics` if there is no token.
     pub metrics_public: bool,
+    /// The name by which the metrics and the banner identify the cluster; may be empty.
+    pub cluster_name: String,
     /// File of the request log, `-` for standard output; `None` without a request log.
     pub request_log: Option<PathBuf>,
     /// The format of the request log.
@@ -69,6 +71,7 @@ pub(super) fn read(read: &Reader<'_>) -> Result<TelemetryConfig, ConfigError> {
     Ok(TelemetryConfig {
         metrics_token: metrics_token(read)?,
         metrics_public: read.bool("metrics-public")?,
+        cluster_name: read.text("cluster-name").map(|(name, _)| name).unwrap_or_default(),
         log_format: [Format::Text, Format::Json][read.choice("log-format")?.unwrap_or(0)],
         bucket_metrics: read.bool("bucket-metrics")?,
         histogram_bounds_us: histogram_bounds_us(read)?,

@@ -215,7 +215,13 @@ fn options_that_weaken_a_cluster_are_rejected() {
         (&["--node-id", "2", "--seeds", "broadcast:3,a:1"], &[secret], "broadcast:3"),
         (&["--node-id", "2", "--seeds", "broadcast:3"], &[secret], "use :7000"),
         (&["--node-id", "4", "--seeds", "broadcast:3", "--bootstrap", "true"], &[secret], "--node-id 1"),
-        (&["--bootstrap", "true"], &[secret], "--bootstrap is set, but no seeds"),
+        (&["--bootstrap", "true"], &[secret], "--bootstrap is set, but no host id"),
+        (&["--node-id", "1", "--bootstrap"], &[], "--cluster-secret-file"),
+        (&["--node-id", "1", "--bootstrap", "--witness", "true"], &[secret, seeds], "a storage host"),
+        (&["--node-id", "alpha", "--seeds", "dns:3:all"], &[secret], "names such as node-1"),
+        (&["--node-id", "a b"], &[secret, seeds], "or a name"),
+        (&["--node-id", "2", "--pair", "true"], &[secret, seeds], "exactly two hosts"),
+        (&["--replicas", "2"], &[], "need a cluster"),
         (&["--node-id", "2", "--sync", "periodic"], &[secret, seeds], "sync = always"),
         (&["--drive", "/d{1...4}", "--preset", "balanced"], &[], "remove --sync and --preset"),
     ] {
@@ -253,15 +259,27 @@ fn common_variables_of_clusters_are_options_or_refused() {
     let addresses = [config.listen, cluster.listen, config.admin_listen].map(|address| address.to_string());
     assert_eq!(addresses, ["0.0.0.0:9001", "127.0.0.1:7001", "127.0.0.1:81"]);
     assert_eq!((config.data.to_str(), cluster.is_witness, cluster.seeds.len()), (Some("/srv/s"), true, 3));
-    assert_eq!(config.notes, ["CLUSTER_NAME has no effect: a cluster is identified by its secret"]);
-    for (name, value) in [("REPLICATION_FACTOR", "2"), ("DISCOVERY_METHOD", "docker")] {
-        let notes = with(&[], &[(name, value), ("ENABLE_TLS", "on")]).expect("resolves").notes;
-        assert!(notes.concat().starts_with(&format!("{name} has no effect")), "{notes:?}");
+    assert_eq!((config.telemetry.cluster_name.as_str(), config.notes.len()), ("x", 0));
+    for (name, value, wanted) in [
+        ("ENABLE_TLS", "off", "TLS between hosts stays on"),
+        ("DISCOVERY_METHOD", "gossip", "has no effect"),
+        ("REQUEST_TIMEOUT_MS", "60000", "using 30000"),
+        ("MAX_CONNECTIONS_PER_NODE", "8", "needs up to 9"),
+        ("METRICS_ENABLED", "true", "--metrics-public takes precedence"),
+    ] {
+        let flags = ["--cores", "4", "--metrics-public", "false"];
+        let notes = with(&flags, &[(name, value)]).expect("resolves").notes;
+        assert!(notes.len() == 1 && notes[0].starts_with(name) && notes[0].contains(wanted), "{notes:?}");
+    }
+    for (name, value) in
+        [("REPLICATION_FACTOR", "1"), ("REQUEST_TIMEOUT_MS", "long"), ("METRICS_PORT", "9000")]
+    {
+        assert!(with(&[], &[(name, value)]).expect_err("invalid").to_string().contains(name));
     }
     for (name, value) in [
-        ("REPLICATION_FACTOR", "1"),
+        ("MAX_CONNECTIONS_PER_NODE", "many"),
         ("REPLICATION_STRATEGY", "multi-master"),
-        ("ENABLE_TLS", "false"),
+        ("ENABLE_TLS", "maybe"),
         ("CLUSTER_ENABLED", "false"),
         ("NODE_API_PORT", "http"),
     ] {
@@ -275,6 +293,57 @@ fn common_variables_of_clusters_are_options_or_refused() {
     assert!(
         from(&[], &[("CLUSTER_ENABLED", "true")]).expect_err("invalid").to_string().contains("CLUSTER_SEEDS")
     );
+}
+
+#[test]
+fn every_variable_of_a_pair_reaches_its_option() {
+    let key = "9c1f4e7ab2d8305f6e41c7a90b3d58e2f7146ac9d03b85e17f2a64c8b95d0e3a";
+    let env = [
+        ("CLUSTER_ENABLED", "true"),
+        ("NODE_ID", "node-2"),
+        ("NODE_ROLE", "secondary"),
+        ("DISCOVERY_METHOD", "docker"),
+        ("CLUSTER_SEEDS", "a:7001"),
+        ("CLUSTER_NODES", "a,b"),
+        ("NODE_RPC_PORT", "7002"),
+        ("REPLICATION_FACTOR", "2"),
+        ("REPLICATION_STRATEGY", "SimpleStrategy"),
+        ("CONNECTION_TIMEOUT_MS", "5000"),
+        ("REQUEST_TIMEOUT_MS", "20000"),
+        ("SYNC_INTERVAL_MS", "300"),
+        ("HEALTH_CHECK_INTERVAL_SECS", "10"),
+        ("METRICS_ENABLED", "false"),
+        ("METRICS_PORT", "9090"),
+        ("ENABLE_ENCRYPTION", "true"),
+        ("ENCRYPTION_KEY", key),
+    ];
+    let with = |more: &[(&str, &str)]| from(&[], &[&env, more].concat());
+    let config = with(&[]).expect("resolves");
+    let cluster = config.cluster.as_ref().expect("is one");
+    assert_eq!((cluster.id.0, cluster.host_name().as_str()), (2, "node-2"));
+    assert_eq!(cluster.seeds, ["a:7001", "b:7002"]);
+    assert!(cluster.is_pair && cluster.is_secondary && cluster.replicas == Some(2));
+    let times = [
+        cluster.connect_timeout,
+        cluster.request_timeout,
+        cluster.async_lag_max,
+        cluster.health_check_interval,
+    ];
+    assert_eq!(times.map(|time| time.as_millis()), [5_000, 20_000, 300, 10_000]);
+    let addresses = [config.listen, config.admin_listen, cluster.listen, config.metrics_listen.expect("set")];
+    assert_eq!(addresses.map(|address| address.port()), [9000, 8080, 7002, 9090]);
+    assert!(
+        addresses.iter().all(|address| address.ip().is_unspecified()) && !config.telemetry.metrics_public
+    );
+    // Existing clusters depend on this derivation.
+    assert_eq!(cluster.secret().0, "e6e0ab884b334b426685851b93585f967b3da28cfae791a71da4375f1a914d14");
+
+    let cluster = |more| with(more).expect("resolves").cluster.expect("is one");
+    assert!(!cluster(&[("CLUSTER_NODES", "a,b,c")]).is_pair);
+    let secret = [("CLUSTER_SECRET", key)];
+    assert_eq!(cluster(&secret).secret().0, key);
+    let weak = with(&[("ENCRYPTION_KEY", &"0f".repeat(32))]).expect_err("no secret");
+    assert!(weak.to_string().contains("needs a secret"), "{weak}");
 }
 
 #[test]

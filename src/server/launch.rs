@@ -31,6 +31,14 @@ fn serve(config: Config) -> u8 {
     Histogram::configure(&config.telemetry.histogram_bounds_us);
     abort_on_panic();
     config.notes.iter().for_each(|note| tracing::warn!("{note}"));
+    if let Some(cluster) = &config.cluster {
+        if let Some(name) = &cluster.name {
+            tracing::info!(host = %name, host_id = %cluster.id, "the name of this host stands for this id");
+        }
+        if cluster.bootstraps && cluster.is_pair {
+            tracing::warn!("with --bootstrap, an empty host of a pair still waits for the other host");
+        }
+    }
     if stria_placement::acts_as_next_release() {
         let (variable, _) = stria_placement::TEST_NEXT_RELEASE;
         tracing::warn!(variable, "acting as a release that does not exist; use this only for testing");

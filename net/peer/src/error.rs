@@ -38,7 +38,9 @@ pub(crate) enum PeerError {
         "drive {0} and this drive have continued the cluster's history in different ways, because some drives were started from old copies; keep the data of the side that has a quorum, and replace the drives of the other (see docs/how-to/start-from-copies.md)"
     )]
     DifferentHistory(DriveId),
-    #[error("the peer also has drive {0}; give each host a unique --node-id")]
+    #[error(
+        "the peer also has drive {0}; give each host a unique --node-id, or rename one if two names stand for this id"
+    )]
     SameDriveId(DriveId),
     #[error("the peer and {other_address} both have drive {drive}; give each host a unique --node-id")]
     DuplicateDriveId { drive: DriveId, other_address: String },

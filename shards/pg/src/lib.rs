@@ -59,3 +59,4 @@ pub use router::{
 };
 pub use rpc::{ErasureReport, HostMessage, Transport, TransportOptions, UnreadableObject};
 pub use shard::{ClusterOptions, DegradedReads, HasMetadataLease, RepairStats};
+pub use timeouts::PeerTimeouts;

@@ -32,8 +32,29 @@ pub(crate) const RETRY_LOG_INTERVAL: Duration = secs(30);
 
 // Peer connections.
 
-/// Timeout for opening a connection to another host.
-pub(crate) const CONNECT: Duration = secs(1);
+/// The timeouts that an operator may choose for each host. No lease depends on them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerTimeouts {
+    /// Timeout for opening a data connection to another host.
+    pub connect: Duration,
+    /// How long a client's call without a large body waits for the response of its primary. It must
+    /// not exceed the default, after which the primary gives up.
+    pub request: Duration,
+}
+
+impl Default for PeerTimeouts {
+    fn default() -> Self {
+        Self { connect: secs(1), request: call(0) }
+    }
+}
+
+impl PeerTimeouts {
+    /// Like [`call`], for the sender of a client's call.
+    pub(crate) fn call(self, body_bytes: u64) -> Duration {
+        self.request + transfer(body_bytes)
+    }
+}
+
 /// A client reconnects instead of reusing a connection that has been idle for this long.
 pub(crate) const CLIENT_IDLE: Duration = secs(30);
 /// A server closes a connection that has been idle for this long. It exceeds [`CLIENT_IDLE`], so
@@ -79,7 +100,11 @@ pub(crate) const REPLICA_READ: Duration = secs(3);
 
 /// Returns the timeout of a call that has to replicate a body of `body_bytes`, at 8 MiB/s or more.
 pub(crate) fn call(body_bytes: u64) -> Duration {
-    secs(30) + ms(body_bytes * 1_000 / (8 << 20))
+    secs(30) + transfer(body_bytes)
+}
+
+fn transfer(body_bytes: u64) -> Duration {
+    ms(body_bytes * 1_000 / (8 << 20))
 }
 
 /// How long a write waits for the cluster map to say what becomes of a replica that is full.

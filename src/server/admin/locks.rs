@@ -58,8 +58,9 @@ pub(super) async fn handle<B>(
     connection: (IpAddr, Option<&'static str>),
     exemption: &EvictionExemption,
 ) -> AdminResponse {
-    let path =
-        request.uri().path().strip_prefix(PATH).filter(|rest| rest.is_empty() || rest.starts_with('/'));
+    let path = super::route_path(request.uri())
+        .strip_prefix(PATH)
+        .filter(|rest| rest.is_empty() || rest.starts_with('/'));
     let Some((head, path)) = head_of(request).zip(path) else {
         return text_response(StatusCode::BAD_REQUEST, "the request is malformed");
     };

@@ -36,7 +36,7 @@ use std::{
 };
 
 use axum::{
-    http::{HeaderMap, HeaderValue, Request, StatusCode, header},
+    http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
 use hyper::body::Incoming;
@@ -127,6 +127,8 @@ pub struct ServerInfo {
     pub metrics_token: Option<Secret>,
     /// Whether anyone may read `/metrics` if there is no token.
     pub metrics_public: bool,
+    /// The option `cluster-name`; may be empty.
+    pub cluster_name: String,
     /// Verifies root's signatures.
     pub root: RootAccess,
     /// The request log and the audit log.
@@ -185,12 +187,14 @@ pub struct AdminPort {
 
 impl AdminPort {
     /// Serves `listener` and its Unix sockets until the process exits. Until [`Self::open`], it
-    /// only serves `/health`, and to local clients `/drives` and `/read-only`.
+    /// only serves `/health`, and to local clients `/drives` and `/read-only`. The listener
+    /// `metrics` serves nothing but the metrics.
     ///
     /// # Errors
     /// If the listener cannot be used, or another process has one of the sockets.
     pub fn start(
         listener: std::net::TcpListener,
+        metrics: Option<std::net::TcpListener>,
         config: &Config,
         drives: DriveSender,
         read_only: ReadOnlySwitch,
@@ -205,7 +209,8 @@ impl AdminPort {
             is_from_copies: config.is_from_copies,
         });
         let (state, waits_until) = (watch::Sender::default(), tokio::time::Instant::now() + STARTUP_WAIT);
-        let service = AdminService { settings: settings.clone(), state: state.subscribe(), waits_until };
+        let service =
+            AdminService { settings: settings.clone(), state: state.subscribe(), waits_until, only: None };
         for name in stria_api::socket_names(listener.local_addr()?) {
             let in_use =
                 |error: io::Error| io::Error::new(error.kind(), format!("the socket @{name}: {error}"));
@@ -214,8 +219,14 @@ impl AdminPort {
             socket.set_nonblocking(true)?;
             task::spawn(service.clone().serve_local(UnixListener::from_std(socket)?));
         }
-        listener.set_nonblocking(true)?;
-        task::spawn(service.serve_remote(TcpListener::from_std(listener)?, AdminCertificate::new(config)));
+        let metrics = metrics.map(|listener| (listener, Some(Endpoint::GetMetrics)));
+        for (listener, only) in std::iter::once((listener, None)).chain(metrics) {
+            listener.set_nonblocking(true)?;
+            let service = AdminService { only, ..service.clone() };
+            task::spawn(
+                service.serve_remote(TcpListener::from_std(listener)?, AdminCertificate::new(config)),
+            );
+        }
         Ok(Self { settings, state })
     }
 
@@ -251,6 +262,8 @@ struct AdminService {
     settings: Arc<PortSettings>,
     state: watch::Receiver<Option<Arc<AdminState>>>,
     waits_until: tokio::time::Instant,
+    /// The only endpoint that the port serves; `None` for all, and the console.
+    only: Option<Endpoint>,
 }
 
 impl AdminService {
@@ -296,9 +309,13 @@ impl AdminService {
         client.counted_as.set(client.address);
         let (head, body) = request.into_parts();
         let mut request = Request::from_parts(head, ());
+        let route = table::find(Port::Admin, request.method().as_str(), route_path(request.uri()));
+        let route = route.ok().map(|(route, _)| route);
+        if self.only.is_some() && route.map(|route| route.endpoint) != self.only {
+            return text(StatusCode::NOT_FOUND, "this port serves only /metrics");
+        }
         // These are the remedy for a start that does not end.
-        let is_remedy = table::find(Port::Admin, request.method().as_str(), request.uri().path())
-            .is_ok_and(|(route, _)| route.access == Access::LocalRoot);
+        let is_remedy = route.is_some_and(|route| route.access == Access::LocalRoot);
         if !is_remedy {
             drop(tokio::time::timeout_at(self.waits_until, self.state.wait_for(Option::is_some)).await);
         }
@@ -333,7 +350,7 @@ impl AdminService {
         mut client: Client,
     ) -> Response {
         let (method, uri) = (request.method().as_str(), request.uri());
-        let (route, path) = match table::find(Port::Admin, method, uri.path()) {
+        let (route, path) = match table::find(Port::Admin, method, route_path(uri)) {
             Ok(found) => found,
             Err(_) if state.is_none() => return still_starting(&self.settings),
             Err(mismatch) => return no_route(mismatch),
@@ -371,6 +388,12 @@ impl AdminService {
         }
         response
     }
+}
+
+/// Returns the path by which a request is routed. A load balancer may publish the API below
+/// `/admin`, and cannot remove that prefix, because signatures cover it.
+fn route_path(uri: &Uri) -> &str {
+    uri.path().strip_prefix("/admin").filter(|rest| rest.starts_with('/')).unwrap_or(uri.path())
 }
 
 /// Runs an admitted request. `state` is `None` until a drive serves.

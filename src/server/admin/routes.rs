@@ -363,7 +363,7 @@ pub(super) async fn metrics(state: &AdminState) -> Response {
     let members = info.drives.borrow().clone();
     let file_systems = members.iter().flat_map(|drive| drive.file_systems.iter());
     let file_systems: Vec<_> = file_systems.filter_map(|it| Some((it.path.as_path(), it.bytes()?))).collect();
-    metrics::process(&mut out, info.memory_bytes, &file_systems, &info.logs);
+    metrics::process(&mut out, &info.cluster_name, info.memory_bytes, &file_systems, &info.logs);
     let drives = drives::local_status(state, &reports).await;
     let family = out.gauge("stria_drive_up", "1 if the drive works, even if the server lacks a quorum.");
     for drive in drives.into_iter().filter(|drive| drive.state != DriveCondition::Removed) {

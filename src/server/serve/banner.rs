@@ -30,6 +30,9 @@ impl Banner<'_> {
         let (host, config) = (self.host, &self.host.config);
         let endpoint = print_addresses(config, host.listen_address().unwrap_or(config.listen), print);
         let uring = config.io_backend != IoBackend::Epoll && host.backend_note.is_none();
+        if !config.telemetry.cluster_name.is_empty() {
+            print(&format!("  cluster     {}", config.telemetry.cluster_name));
+        }
         drives.iter().for_each(|line| print(&format!("  {line}")));
         print(&format!(
             "  cores       {}   memory {}   I/O {}",

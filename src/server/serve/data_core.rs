@@ -41,7 +41,7 @@ use stria_linux::{
 };
 use stria_meta::Snapshot;
 use stria_peer::{Cancellation, identity::Identity};
-use stria_pg::{ErasureOptions, GatewayOptions, HostMessage, RouterMessage, TransportOptions};
+use stria_pg::{ErasureOptions, GatewayOptions, HostMessage, PeerTimeouts, RouterMessage, TransportOptions};
 use stria_placement::ProcessId;
 use stria_qos::FairShare;
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabBuf, SlabConfig, TcpListener};
@@ -88,6 +88,7 @@ pub(super) enum CoreLinks {
 
 /// A core's ways to the other cores of its host, and to other hosts.
 pub(super) struct CoreNetwork {
+    pub timeouts: PeerTimeouts,
     pub identity: Identity,
     pub process: ProcessId,
     /// Receives the connections that other hosts open.
@@ -182,6 +183,7 @@ fn start_transport(env: &LinuxEnv, network: CoreNetwork, shares: MemoryShares) -
         process: network.process,
         attachment_bytes_max: shares.pg_log,
         recovery_bytes_max: shares.recovery,
+        timeouts: network.timeouts,
     };
     data_plane::start_transport(env.clone(), net, network.port, options)
 }

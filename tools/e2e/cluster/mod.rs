@@ -5,6 +5,7 @@ mod catch_up;
 pub mod consistency;
 pub mod control_plane;
 pub mod copies;
+mod deployment;
 pub mod diagnostics;
 pub mod disaster;
 pub mod discovery;

@@ -42,7 +42,7 @@ pub struct MemberIdentity {
     pub incarnation: u64,
     /// The unique id of the drive's store.
     pub store: String,
-    /// Whether this is a former standalone server that bootstraps the cluster as its only voter.
+    /// Whether this drive bootstraps the cluster as its only voter.
     pub bootstraps_alone: bool,
     /// The key by which other hosts authenticate the drive.
     pub key: DriveKey,

@@ -23,6 +23,8 @@ pub(super) async fn run(local: &MemberDrive, starting: &StartingDrive, phi_thres
     // supervisor expects `usize::MAX` drives; the loop replaces it once the number is known.
     let mut config = SupervisorConfig {
         phi_threshold,
+        initial_policy: starting.initial_policy,
+        is_secondary: starting.is_secondary,
         ..SupervisorConfig::new(starting.id, usize::MAX, starting.pg_count)
     };
     let mut supervisor = Supervisor::new(config, clock::mono_now());

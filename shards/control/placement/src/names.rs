@@ -11,7 +11,7 @@ use crate::{ClusterMap, DriveId, DriveState};
 /// The name of a drive, which it registers at each start. Displayed as `HOST:PATH`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveName {
-    /// The `host` level of `--location` if that is set, and otherwise the machine's host name.
+    /// The name in `--node-id`, else the `host` level of `--location`, else the machine's name.
     pub host: String,
     /// The absolute path of the drive's data directory.
     #[serde(rename = "drive")]

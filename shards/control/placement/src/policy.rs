@@ -327,7 +327,10 @@ impl ClusterMap {
             }
             PolicyChange::Replicas(Some(1)) if self.is_pair() => return Err(PolicyError::IsPair),
             PolicyChange::Replicas(Some(count)) if REPLICA_COUNTS.contains(&count) => {
-                check_drive_count(self, count.into())?;
+                // A cluster that one drive creates alone gets its other drives later.
+                if self.has_mappings() || self.drives.len() != 1 {
+                    check_drive_count(self, count.into())?;
+                }
                 (self.policy.replicas, self.policy.are_replicas_fixed) = (count, true);
             }
             PolicyChange::Replicas(Some(_)) => return Err(PolicyError::InvalidReplicas),

@@ -10,8 +10,8 @@
 //!    announces its initial drives. These hosts are the seeds, or hosts 1 to N if peers are
 //!    discovered by broadcast or DNS. A host without seeds is the only one.
 //! 3. It is empty, and the cluster exists. It waits for the leader to add it as a learner.
-//! 4. It was a standalone server with data. It initializes Raft as the only voter, and the other
-//!    drives join as in case 3.
+//! 4. It has `--bootstrap`, and was a standalone server or is empty and finds no cluster. It
+//!    initializes Raft as the only voter, and the other drives join as in case 3.
 //!
 //! The danger is a voter that lost its data directory and restarts empty under its old id. It has
 //! forgotten its votes and the entries that it acknowledged, so its vote could lose committed data.
@@ -32,7 +32,7 @@ use stria_placement::{
     REPLICATION_FACTOR, RaftPosition, drives_without_root_key, version_max,
 };
 
-use crate::{Heartbeat, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
+use crate::{Heartbeat, InitialPolicy, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
 
 /// How long a starting drive waits for optional heartbeats before it proceeds without them.
 pub const PEER_WAIT: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ const LISTED_MAX: usize = 16;
 /// A conflict between a starting drive and its peers. Each message includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// This standalone store is to bootstrap a cluster, but the given drive already belongs to one.
+    /// This drive is to bootstrap a cluster alone, but the given drive already belongs to one.
     #[error(
         "cannot bootstrap: drive {0} already belongs to a cluster; to join it, omit --bootstrap and use an empty data directory, or else change --seeds"
     )]
@@ -106,7 +106,11 @@ pub struct StartingDrive {
     pub pg_count: u16,
     /// The ids of the drive's root encryption keys.
     pub key_ids: Vec<String>,
-    /// Whether this is a former standalone server that bootstraps the cluster as its only voter.
+    /// The settings that the cluster gets if this drive leads it before its PGs are placed.
+    pub initial_policy: InitialPolicy,
+    /// Whether the drive leaves the Raft leadership to another host if it can.
+    pub is_secondary: bool,
+    /// Whether this drive bootstraps the cluster as its only voter.
     pub bootstraps_alone: bool,
     /// When the drive began to connect to its peers.
     pub started_at: MonoTime,

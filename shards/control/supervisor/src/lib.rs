@@ -18,6 +18,7 @@ pub mod disaster;
 mod heartbeat;
 mod hold_down;
 mod hot_spots;
+mod initial_policy;
 pub mod integrity;
 mod lock_leases;
 mod partial_partition;
@@ -42,6 +43,7 @@ pub use heartbeat::{
     reachable_peers,
 };
 pub use hot_spots::CallLoad;
+pub use initial_policy::InitialPolicy;
 pub use peer_table::{HostTable, OwnSeedAddress, PeerTable};
 pub use positions::position_interval;
 pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};

@@ -8,7 +8,8 @@
 //! chosen:
 //!
 //! 1. Flag a drive whose wall clock is wrong, or clear that flag.
-//! 2. Create the initial PG mappings, once all initial drives have registered.
+//! 2. Apply the [`InitialPolicy`] and create the initial PG mappings, once all initial drives have
+//!    registered.
 //! 3. Mark drives down or up, all in one change. A drive is down if it misses heartbeats, is hung,
 //!    or belongs to a host that is excluded to resolve a partial partition.
 //! 4. Record how full the drives are.
@@ -43,7 +44,8 @@ use stria_placement::{
 };
 
 use crate::{
-    DriveStats, HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, Peer, Peers, RaftFailure, RaftStatus,
+    DriveStats, HEARTBEAT_TIMEOUT, InitialPolicy, MembershipChange, MonoTime, Peer, Peers, RaftFailure,
+    RaftStatus,
     balancer::Balancer,
     clock, drive_stats,
     hold_down::HoldDownTracker,
@@ -87,6 +89,10 @@ pub struct SupervisorConfig {
     pub initial_drives: usize,
     /// Number of PGs in a new cluster.
     pub pg_count: u16,
+    /// The settings of a new cluster.
+    pub initial_policy: InitialPolicy,
+    /// Whether this drive leaves the Raft leadership to another host if it can.
+    pub is_secondary: bool,
     /// Rebalancing waits until no drive has gone up or down for this long, so that a flapping drive
     /// does not cause repeated PG moves.
     pub rebalance_delay: Duration,
@@ -109,6 +115,8 @@ impl SupervisorConfig {
             drive,
             initial_drives,
             pg_count,
+            initial_policy: InitialPolicy::default(),
+            is_secondary: false,
             rebalance_delay: Duration::from_secs(10),
             rebalance_limits: RebalanceLimits { primaries: 64, backfills: 16 },
             hold_down: Duration::from_secs(30),
@@ -394,7 +402,7 @@ impl Supervisor {
         if let Some((change, events)) = self.next_map_change(observed, now) {
             commands.extend(events.into_iter().map(SupervisorCommand::Log));
             commands.push(SupervisorCommand::ChangeMap(change));
-        } else if self.should_resign(observed, now) {
+        } else if self.should_resign(observed, now) || self.should_yield(observed, now) {
             commands.push(SupervisorCommand::TransferLeadership);
         }
         commands
@@ -437,6 +445,7 @@ impl Supervisor {
             .map(without_event)
             .or_else(|| self.liveness_change(observed, &impaired, now))
             .or_else(|| space.map(without_event))
+            .or_else(|| self.initial_setting(map).map(without_event))
             .or_else(|| {
                 let mappings = self.new_mappings(observed, now)?;
                 let events = Vec::from_iter(re_forming(map, &mappings));
@@ -553,6 +562,12 @@ impl Supervisor {
         !map.are_moves_paused() && self.is_membership_stable(now)
     }
 
+    /// Returns the next setting of a new cluster whose initial drives have all registered.
+    fn initial_setting(&self, map: &ClusterMap) -> Option<MapChange> {
+        let is_due = !map.has_mappings() && map.drives.len() >= self.config.initial_drives;
+        is_due.then(|| self.config.initial_policy.due_change(map, self.config.pg_count))?
+    }
+
     /// Returns the initial PG mappings, or the remappings for failover and rebalancing.
     fn new_mappings(&mut self, observed: &Observations<'_>, now: MonoTime) -> Option<Vec<(u16, PgMapping)>> {
         let map = observed.map;
@@ -594,6 +609,21 @@ impl Supervisor {
         let is_due = drive(&self.config.drive).is_some_and(is_impaired)
             && observed.raft.voters.iter().filter_map(drive).any(|other| other.is_up && !is_impaired(other))
             && self.resigned_at.is_none_or(|at| now.duration_since(at) >= RESIGNATION_INTERVAL);
+        if is_due {
+            self.resigned_at = Some(now);
+        }
+        is_due
+    }
+
+    /// Whether the leader is on a secondary host, and should hand over now. It does so only once
+    /// after drives have gone up or down, because its successor may be secondary too.
+    fn should_yield(&mut self, observed: &Observations<'_>, now: MonoTime) -> bool {
+        let Observations { map, raft, peers, .. } = *observed;
+        let is_due = self.config.is_secondary
+            && self.resigned_at.is_none_or(|at| at < self.up_changed_at)
+            && self.is_membership_stable(now)
+            && raft.voters.iter().all(|id| map.drives.get(id).is_some_and(|it| it.is_up && !it.is_slow))
+            && raft.voters.iter().any(|id| !is_on_host(peers, self.config.drive, *id));
         if is_due {
             self.resigned_at = Some(now);
         }

@@ -16,7 +16,6 @@ use stria_env::Env;
 use crate::{
     rpc::{ExecuteCall, HostAddress, ListOnHost, PeerShard},
     shard::ClusterView,
-    timeouts,
 };
 
 /// The PGs that one request lists.
@@ -57,7 +56,7 @@ pub(crate) async fn call_relay<E: Env>(
     relay: PeerShard,
     list: List,
 ) -> Result<ListPage, EngineError> {
-    let response = view.peers.call(relay, ListOnHost(Box::new(list)), timeouts::call(0)).await;
+    let response = view.peers.call(relay, ListOnHost(Box::new(list)), view.peers.call_timeout(0)).await;
     response.unwrap_or(Err(EngineError::WrongShard))
 }
 
@@ -77,7 +76,7 @@ pub(super) async fn merge_own_shards<E: Env>(
     let fetch = |index: usize, query| async move {
         let (primary, pgs) = shards[index].clone();
         let call = Box::new(List { bucket: list.bucket, pgs: pgs.clone(), query }.into());
-        let reply = view.peers.call(primary, ExecuteCall { pgs, call }, timeouts::call(0)).await;
+        let reply = view.peers.call(primary, ExecuteCall { pgs, call }, view.peers.call_timeout(0)).await;
         List::output(*reply.or(Err(EngineError::WrongShard))?)
     };
     list::merge(&list.query, shards.iter().map(|(_, pgs)| pgs.len()).collect(), FetchCost::RoundTrip, fetch)

@@ -130,7 +130,7 @@ impl<E: Env> CallForwarder<'_, E> {
         let mut call = Box::new(call.clone());
         // Do not send the quota reservation, which is valid only on the shard that made it.
         call.take_reservation();
-        let timeout = timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes));
+        let timeout = self.view.peers.call_timeout(call.extent_body_mut().map_or(0, |body| body.bytes));
         let is_read_only = call.is_read_only();
         let error = match self.view.peers.call(peer, ExecuteCall { pgs: pgs.to_vec(), call }, timeout).await {
             Ok(reply) => return Ok(*reply),

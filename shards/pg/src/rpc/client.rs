@@ -78,6 +78,11 @@ impl<E: Env> PeerClient<E> {
         &self.transport
     }
 
+    /// Returns how long to wait for the response to a client's call with a body of `body_bytes`.
+    pub(crate) fn call_timeout(&self, body_bytes: u64) -> Duration {
+        self.transport.0.timeouts.call(body_bytes)
+    }
+
     pub(crate) fn attachments(&self) -> &AttachmentBudget {
         &self.transport.0.attachments
     }

@@ -26,7 +26,8 @@ use stria_env::{
 use stria_placement::{HostId, VERSION_MIN, version_max};
 
 use super::{
-    Attachment, AttachmentBudget, Envelope, HostAddress, MessageBatch, Origin, Transport, decode, encode,
+    Attachment, AttachmentBudget, Envelope, HostAddress, MessageBatch, Origin, Transport, TransportOptions,
+    decode, encode,
 };
 use crate::{
     error::RpcError,
@@ -183,6 +184,7 @@ impl<E: Env> ConnectionSlot<E> {
 pub(super) struct Connections<E: Env> {
     env: E,
     core: CoreId,
+    connect_timeout: Duration,
     net: E::Net,
     attachments: AttachmentBudget,
     slots: RefCell<BTreeMap<(HostAddress, Traffic), Rc<ConnectionSlot<E>>>>,
@@ -192,10 +194,16 @@ pub(super) struct Connections<E: Env> {
 }
 
 impl<E: Env> Connections<E> {
-    pub(super) fn new(env: E, core: CoreId, net: E::Net, attachments: AttachmentBudget) -> Self {
+    pub(super) fn new(
+        env: E,
+        options: &TransportOptions,
+        net: E::Net,
+        attachments: AttachmentBudget,
+    ) -> Self {
         Self {
             env,
-            core,
+            core: options.core,
+            connect_timeout: options.timeouts.connect,
             net,
             attachments,
             slots: RefCell::default(),
@@ -227,7 +235,7 @@ impl<E: Env> Connections<E> {
         }
         // Boxed, so that this rare path does not enlarge the future of every caller.
         let opening = Box::pin(self.open(&slot, host));
-        match race(opening, self.env.sleep_for(timeouts::CONNECT)).await {
+        match race(opening, self.env.sleep_for(self.connect_timeout)).await {
             Either::First(opened) => opened.ok_or(RpcError::NotSent),
             Either::Second(()) => Err(RpcError::NotSent),
         }

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::RingStats;
 use crate::error::RpcError;
-use crate::timeouts::{self, Clock};
+use crate::timeouts::{self, Clock, PeerTimeouts};
 
 /// A message from one core of a host to another. `B` is the type of I/O buffers.
 pub struct HostMessage<B>(RingMessage<B>);
@@ -57,6 +57,8 @@ pub struct TransportOptions {
     /// The memory for the rebuilds, moves and conversions of all shards of the core, in bytes.
     /// Rebuilds get up to half. Less than 24 MiB counts as that much.
     pub recovery_bytes_max: usize,
+    /// The timeouts of connections and of clients' calls.
+    pub timeouts: PeerTimeouts,
 }
 
 /// The way to a shard.
@@ -71,6 +73,7 @@ pub(super) struct TransportState<E: Env> {
     pub(super) env: E,
     core: CoreId,
     process: ProcessId,
+    pub(super) timeouts: PeerTimeouts,
     pub(super) attachments: AttachmentBudget,
     recovery_memory: RecoveryMemory,
     pub(super) connections: Connections<E>,
@@ -99,10 +102,11 @@ impl<E: Env> Transport<E> {
     pub fn start(env: E, net: E::Net, port: E::Port<HostMessage<E::Buf>>, options: TransportOptions) -> Self {
         let attachments = AttachmentBudget::new(options.attachment_bytes_max);
         let transport = Self(Rc::new(TransportState {
-            connections: Connections::new(env.clone(), options.core, net.clone(), attachments.clone()),
+            connections: Connections::new(env.clone(), &options, net.clone(), attachments.clone()),
             env: env.clone(),
             core: options.core,
             process: options.process,
+            timeouts: options.timeouts,
             attachments,
             recovery_memory: RecoveryMemory::new(options.recovery_bytes_max as u64),
             port,

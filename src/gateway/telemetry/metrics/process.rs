@@ -19,12 +19,20 @@ use crate::telemetry::{logs::Writers, process};
 /// total bytes for each file of the store, and `memory_bytes` is the memory budget.
 pub fn process(
     out: &mut Exposition,
+    cluster_name: &str,
     memory_bytes: u64,
     file_systems: &[(&Path, (u64, u64))],
     logs: &Writers,
 ) {
-    let build = out.gauge("stria_build_info", "Always 1; the labels identify the release.");
-    build.add(&[("version", &env!("CARGO_PKG_VERSION")), ("commit", &BuildInfo::current().commit)], 1u64);
+    let build = out.gauge("stria_build_info", "Always 1; the labels identify the release and the cluster.");
+    build.add(
+        &[
+            ("version", &env!("CARGO_PKG_VERSION")),
+            ("commit", &BuildInfo::current().commit),
+            ("cluster_name", &cluster_name),
+        ],
+        1u64,
+    );
     out.gauge("stria_memory_budget_bytes", "Memory budget of the process.").add(&[], memory_bytes);
     for (name, help, kind, value) in process::metrics() {
         out.family(name, help, kind).add(&[], value);

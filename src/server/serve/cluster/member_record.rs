@@ -28,8 +28,7 @@ pub struct MemberRecord {
     /// The unique id of this data directory in the cluster, as 32 hex digits. A store that the
     /// drive creates uses it as its UUID.
     pub store: String,
-    /// Whether this was a standalone server with data, which has yet to bootstrap its cluster as
-    /// the only voter.
+    /// Whether this drive has yet to bootstrap its cluster as the only voter.
     pub bootstraps_alone: bool,
     /// One random id per start, oldest first. The list begins with the last start that is
     /// known to be recorded in the cluster map, and ends with the current one.
@@ -110,8 +109,8 @@ pub fn start_incarnation(
     // A new drive needs seeds or discovery to find its peers. A drive that has served before can
     // use the addresses in its cluster map instead.
     let has_addresses = !config.seeds.is_empty() || config.search.is_some();
-    // The drives of `--drive` form a cluster among themselves.
-    let needs_peers = !directory.records().contains(DRIVE_FILE);
+    // The drives of `--drive` form a cluster among themselves, and one with `--bootstrap` alone.
+    let needs_peers = !directory.records().contains(DRIVE_FILE) && !config.bootstraps;
     if !has_addresses && needs_peers && (record.bootstraps_alone || directory.store()?.is_none()) {
         return Err(JoinError::NoPeerAddresses.into());
     }
@@ -145,7 +144,16 @@ pub fn record_joined(directory: &DataDir, mut record: MemberRecord) -> Result<()
     directory.write_member(&record)
 }
 
-/// Ends the bootstrap of a former standalone server. Called once all shards have advanced the
+/// Records that an empty drive bootstraps its cluster alone, before it does so.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn record_bootstrapping(directory: &DataDir, record: &mut MemberRecord) -> Result<(), DataDirError> {
+    record.bootstraps_alone = true;
+    directory.write_member(record)
+}
+
+/// Ends the bootstrap of a drive that started alone. Called once all shards have advanced the
 /// metadata beyond their volumes, because any later start refuses [`outdated_metadata`].
 ///
 /// # Errors

@@ -42,7 +42,7 @@ use stria_peer::{
     Attachment, Cancellation, LocalStats, PeerPort, clock, identity::Identity, join::JoinBundle,
 };
 use stria_placement::{Drive, DriveKeys, DriveName, DriveState, ProcessId};
-use stria_supervisor::bootstrap::StartingDrive;
+use stria_supervisor::{InitialPolicy, bootstrap::StartingDrive};
 use tokio::sync::watch;
 use tracing::{Instrument, Span};
 
@@ -64,7 +64,7 @@ pub struct ShardHandle {
     pub lease: MetadataLease,
     /// The table in which the shard publishes its statistics for heartbeats.
     pub stats: LocalStats,
-    /// The Raft instance, if this start turns a standalone store into a cluster.
+    /// The Raft instance, if this drive bootstraps its cluster alone.
     pub bootstrapping_raft: Option<RaftMember>,
 }
 
@@ -150,6 +150,8 @@ impl ClusterMember {
             initial_hosts: config.search.as_ref().map(|search| search.initial_hosts),
             pg_count: resources.bundle.pg_count,
             key_ids: resources.bundle.key_ids.clone(),
+            initial_policy: InitialPolicy { replicas: config.replicas, is_pair: config.is_pair },
+            is_secondary: config.is_secondary,
             bootstraps_alone: record.bootstraps_alone,
             started_at: clock::mono_now(),
         };

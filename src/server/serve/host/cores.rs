@@ -155,8 +155,16 @@ fn links(host: &Host, plan: &ShardPlan, connections: Vec<InboxReceiver<OwnedFd>>
         return mesh(cores, ring_capacity(cores)).into_iter().map(CoreLinks::Standalone).collect();
     };
     let process = ProcessId(port.options().process_id);
-    let network =
-        |(connections, port)| CoreNetwork { identity: cluster.identity.clone(), process, connections, port };
+    let options = host.config.cluster.as_ref().expect("only a cluster has a peer port");
+    let timeouts =
+        stria_pg::PeerTimeouts { connect: options.connect_timeout, request: options.request_timeout };
+    let network = |(connections, port)| CoreNetwork {
+        timeouts,
+        identity: cluster.identity.clone(),
+        process,
+        connections,
+        port,
+    };
     connections
         .into_iter()
         .zip(mesh(cores, ring_capacity(cores)))

@@ -4,6 +4,7 @@
 //! accept S3 connections once a drive serves, and keep them while drives come and go.
 
 mod cores;
+mod options;
 mod setup;
 mod shutdown;
 
@@ -64,6 +65,8 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Ports {
     started: Instant,
     admin: TcpListener,
+    /// The port of `--metrics-port`, if it has one of its own.
+    metrics: Option<TcpListener>,
     /// `None` on a standalone server.
     peer: Option<TcpListener>,
     /// `None` for plain HTTP.
@@ -96,11 +99,12 @@ impl Ports {
         drop(bind("listen", config.listen)?);
         let admin = bind("admin-listen", config.admin_listen)?;
         let peer = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
-        Ok(Self { started, admin, peer, tls, backend_note, drives })
+        let metrics = config.metrics_listen.map(|address| bind("metrics-port", address)).transpose()?;
+        Ok(Self { started, admin, metrics, peer, tls, backend_note, drives })
     }
 
     fn release_on_drop(&self) -> io::Result<PortRelease> {
-        let listeners = std::iter::once(&self.admin).chain(&self.peer);
+        let listeners = std::iter::once(&self.admin).chain(&self.metrics).chain(&self.peer);
         let sockets = listeners.map(|listener| Ok(OwnedFd::from(listener.try_clone()?).into()));
         sockets.collect::<io::Result<_>>().map(PortRelease)
     }
@@ -238,9 +242,13 @@ impl Host {
             siblings: Siblings::default(),
             id: host_id,
             admin_address: ports.admin.local_addr().unwrap_or(config.admin_listen),
-            admin: AdminPort::start(ports.admin, &config, requests, read_only.clone()).map_err(|error| {
-                ServeError::Bind { option: "admin-listen", address: config.admin_listen, error, holder: None }
-            })?,
+            admin: AdminPort::start(ports.admin, ports.metrics, &config, requests, read_only.clone())
+                .map_err(|error| ServeError::Bind {
+                    option: "admin-listen",
+                    address: config.admin_listen,
+                    error,
+                    holder: None,
+                })?,
             history: History::new(host_id),
             read_only,
             core_inputs: Cell::new(Some(CoreInputs {
@@ -534,6 +542,7 @@ impl Host {
             lease: shared.lease.clone(),
             metrics_token: config.telemetry.metrics_token.clone(),
             metrics_public: config.telemetry.metrics_public,
+            cluster_name: config.telemetry.cluster_name.clone(),
             root: admin::access::RootAccess::new(identity.credentials.clone()),
             logs: shared.logs.clone(),
             drives: self.running.subscribe(),

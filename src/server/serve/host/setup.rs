@@ -17,6 +17,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 impl Host {
     /// Applies the declarations, and then makes health checks report that the start is over.
     pub async fn finish_start(&self) {
+        let member = self.running_drives().into_iter().find_map(|drive| drive.cluster);
+        if let Some((options, member)) = self.config.cluster.as_ref().zip(member) {
+            super::options::warn_of_unused(&self.config, options, &member.state().cluster);
+        }
         if let Some(done) = self.begin_setup() {
             drop(tokio::time::timeout(START_TIMEOUT, done).await);
         }

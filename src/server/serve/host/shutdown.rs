@@ -14,10 +14,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::Host;
 use crate::serve::{ServeError, StopSignals, incarnation::blocking, shard};
 
-/// A load balancer is assumed to be present if a health check arrived within this time.
-const HEALTH_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(15);
-/// The time that a load balancer needs to see failing health checks and route around this host.
-const LOAD_BALANCER_GRACE: Duration = Duration::from_secs(8);
+/// A load balancer is assumed to be present if a health check arrived within this time, or within
+/// its grace period if that is longer.
+const LOAD_BALANCER_SILENCE: Duration = Duration::from_secs(15);
+/// The number of health checks after which a load balancer routes around this host.
+const FAILED_CHECKS: u32 = 2;
 
 /// Pause between two checks whether the requests in flight have finished.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -121,7 +122,8 @@ impl Host {
             let writers = self.writers.borrow().clone();
             join_all(writers.iter().map(|writer| writer.step_down())).await;
         };
-        let until = Instant::now() + shutdown_grace(&self.cores().shared);
+        let interval = self.config.cluster.as_ref().map(|options| options.health_check_interval);
+        let until = Instant::now() + shutdown_grace(&self.cores().shared, interval.unwrap_or_default());
         step_down().await;
         sleep_until(until).await;
         // A drive may have become the primary of a PG again meanwhile.
@@ -146,8 +148,9 @@ async fn finish_peer_transfers(shard: Rc<ShardState>) {
 /// Returns how long a host of a cluster keeps accepting requests after the stop signal. Health
 /// checks fail during this time, so that a load balancer can route around the host. Zero without a
 /// load balancer.
-fn shutdown_grace(shared: &Shared) -> Duration {
+fn shutdown_grace(shared: &Shared, check_interval: Duration) -> Duration {
+    let grace = FAILED_CHECKS * check_interval;
     let checked_at = Duration::from_millis(shared.last_health_check_ms.load(Ordering::Relaxed));
     let now = Duration::from_millis(stria_peer::clock::now_ms());
-    if now < checked_at + HEALTH_CHECK_INTERVAL_MAX { LOAD_BALANCER_GRACE } else { Duration::ZERO }
+    if now < checked_at + LOAD_BALANCER_SILENCE.max(grace) { grace } else { Duration::ZERO }
 }

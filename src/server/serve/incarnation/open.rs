@@ -216,7 +216,7 @@ fn begin_as_member(
             watch.waiting(|cancellation| cluster::join::redeem_token(cluster, &key, port, cancellation))?;
     }
     key.invitation = cluster.token.as_ref().map(|token| token.invite(cluster.id, &key)).or(key.invitation);
-    let drive = cluster::member_record::start_incarnation(directory, Some((cluster, key.clone())))?;
+    let mut drive = cluster::member_record::start_incarnation(directory, Some((cluster, key.clone())))?;
     let (secret, mut bundle) = redeemed.unzip();
     if let Some(secret) = secret.filter(|_| cluster.secret.is_none()) {
         directory.write_cluster_secret(&secret)?;
@@ -231,6 +231,11 @@ fn begin_as_member(
         }
         if bundle.is_none() && is_weak {
             return Err(cluster::JoinError::WeakSecret.into());
+        }
+        // A host that has found a cluster joins it. A pair is created by both its hosts.
+        let starts_alone = cluster.bootstraps && config.drives.is_data_directory && !cluster.is_pair;
+        if let Some(record) = drive.as_mut().filter(|_| starts_alone && bundle.is_none()) {
+            cluster::member_record::record_bootstrapping(directory, record)?;
         }
         if let Some(bundle) = bundle {
             check_pg_count(config, bundle.pg_count)?;

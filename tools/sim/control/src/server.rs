@@ -241,6 +241,8 @@ impl Server {
             initial_hosts: None,
             pg_count: self.environment.shape.pgs,
             key_ids: Vec::new(),
+            initial_policy: Default::default(),
+            is_secondary: false,
             bootstraps_alone: false,
             started_at: mono_now(),
         };

@@ -223,6 +223,7 @@ impl SimCluster {
                 process: id,
                 attachment_bytes_max: memory_bytes,
                 recovery_bytes_max: 2 * memory_bytes,
+                timeouts: Default::default(),
             };
             let transport = Transport::start(env.clone(), net, port, options);
             host.transports.borrow_mut().push(transport.clone());

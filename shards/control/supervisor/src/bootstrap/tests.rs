@@ -37,6 +37,8 @@ impl Scenario {
             initial_hosts: None,
             pg_count: 0,
             key_ids: Vec::new(),
+            initial_policy: InitialPolicy::default(),
+            is_secondary: false,
             bootstraps_alone: false,
             started_at: NOW,
         };

@@ -7,6 +7,7 @@ use super::*;
 use crate::{Heartbeat, Peer};
 
 mod data_links;
+mod options;
 mod partial_partitions;
 
 const TICK: Duration = Duration::from_millis(250);
