@@ -47,9 +47,9 @@ def nginx(folder, port):
 
 def balancer(folder, port):
     """The nginx of the Compose cluster, with the one server in place of both hosts."""
-    text = BALANCER.read_text().replace("listen 9000;", f"listen {port};").replace("listen 8080;", f"listen {free_port()};")
+    text = BALANCER.read_text().replace("listen 80;", f"listen {port};").replace("listen 8080;", f"listen {free_port()};")
     text, upstreams = re.subn(r"10\.5\.0\.\d+:9000", urllib.parse.urlsplit(ENDPOINT).netloc, text)
-    check("the balancer names both hosts", upstreams, 2)
+    check("the balancer names both hosts, and again as backups", upstreams, 4)
     return nginx_with(folder, text)
 
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Builds packages from a binary, and tests them.
 #
-#   tools/packaging/test.sh BINARY [binary|deb|image|compose|chart|toolchain]...
+#   tools/packaging/test.sh BINARY [binary|deb|image|compose|pair|witness|chart|toolchain]...
 #
-# deb, image and compose need root. They run in their own namespaces, and leave the machine's packages, network
-# and Docker daemon alone. Missing tools are installed with apt-get, micromamba and pip.
+# deb, image, compose, pair and witness need root. They run in their own namespaces, and leave the machine's
+# packages, network and Docker daemon alone. Missing tools are installed with apt-get, micromamba and pip.
 set -euo pipefail
 binary=$(realpath "$1")
 cd "$(dirname "$0")/../.."
@@ -127,6 +127,107 @@ test_compose() {
     compose down --volumes
 }
 
+# Tags an image of this machine's nginx with the name that the Compose files use, so no registry is needed.
+import_nginx() {
+    local root=$work/nginx file
+    for file in /usr/sbin/nginx $(ldd /usr/sbin/nginx | grep -o '/[^ ]*'); do install -D "$file" "$root$file"; done
+    mkdir -p "$root"/{etc/nginx/conf.d,run,var/lib/nginx,var/log/nginx}
+    echo 'nginx:x:101:101::/:' >"$root/etc/passwd"
+    echo 'nginx:x:101:' >"$root/etc/group"
+    echo 'daemon off; user nginx; error_log stderr; events {} http { include /etc/nginx/conf.d/*.conf; }' \
+        >"$root/etc/nginx/nginx.conf"
+    tar -C "$root" -c . | docker import --change 'CMD ["/usr/sbin/nginx"]' - \
+        "$(grep -ho 'nginx:[0-9].*' cluster/docker-compose*.yml | sort -u)"
+}
+
+# Runs start.sh with these arguments in a copy of the deployment files, and writes an object through nginx.
+start_cluster() {
+    start_docker
+    import_nginx
+    export PATH=$target/tools/compose/bin:$PATH no_proxy='*'
+    mkdir "$work/clone"
+    cp -r Dockerfile.cluster cluster "$work/clone"
+    cd "$work/clone/cluster"
+    rm -f .env
+    ./start.sh "$@"
+    eval "$(docker-compose exec -T node1 stria credentials)"
+    write_object
+    check_object
+}
+
+fails() {
+    if "$@"; then echo "error: unexpected success of $*" >&2 && return 1; fi
+}
+
+# Checks that a request, given as for `s3`, gets the status $1.
+responds() {
+    [ "$(s3 "${@:2}" -o /dev/null -w '%{http_code}' 2>/dev/null)" = "$1" ]
+}
+
+is_healthy() {
+    [ "$(docker inspect --format '{{.State.Health.Status}}' "$(docker-compose ps -q "$1")")" = healthy ]
+}
+
+# Stops the cluster, and checks that its volumes have kept the object.
+restart_cluster() {
+    ./stop.sh
+    [ -z "$(docker ps -aq)" ]
+    fails ./health.sh
+    ./start.sh
+    check_object
+    ./stop.sh
+}
+
+test_pair() {
+    local address port host
+    start_cluster
+    ./health.sh | tee "$work/health"
+    for host in 1 2; do
+        grep -qx "node$host: ok" "$work/health"
+        grep -q "node-$host  *10.5.0.$((4 + host)):7000" "$work/health"
+    done
+    docker-compose logs node2 | grep 'TLS between hosts stays on'
+    for address in 127.0.0.1 172.17.0.1; do
+        for port in 9000 9001 9002; do [ "$(curl -s -o /dev/null -w '%{http_code}' "$address:$port")" = 403 ]; done
+        for port in 8001 8002; do curl -fsS -o /dev/null "$address:$port/health"; done
+        for port in 7001 7002; do : <"/dev/tcp/$address/$port"; done
+    done
+    s3 '' | grep -q '<Name>test</Name>'
+    s3 test/key -I | grep -i 'x-amz-server-side-encryption: AES256'
+    # /admin leads to the admin port of host 1, but does not hide a bucket of that name.
+    curl -fsS localhost:9000/admin/health | grep '"status":"ok"'
+    s3 admin/cluster/status --aws-sigv4 aws:amz:us-east-1:stria | grep -q '"is_pair":true'
+    s3 admin -X PUT
+    s3 admin/health -T "$top/LICENSE"
+    s3 admin/health | cmp - "$top/LICENSE"
+    eventually grep -q PutObject "$work"/docker/volumes/stria-pair_node?-logs/_data/requests.log
+    fails ./start.sh --witness
+
+    for host in node1 node2; do
+        eventually is_healthy "$host"
+        docker-compose kill "$host"
+        eventually responds 503 test/refused -X PUT -d x
+        eventually check_object
+        for _ in 1 2 3 4 5 6; do check_object; done
+        responds 503 test/refused -X PUT -d x
+        fails ./health.sh
+        ./start.sh "$host"
+        eventually s3 "test/after-$host" -T "$top/LICENSE"
+    done
+    restart_cluster
+}
+
+test_witness() {
+    start_cluster --witness
+    docker-compose kill node1
+    eventually s3 test/during -T "$top/LICENSE"
+    check_object
+    fails ./health.sh
+    ./start.sh node1
+    s3 test/during | cmp - "$top/LICENSE"
+    restart_cluster
+}
+
 test_chart() {
     command -v helm >/dev/null || micromamba create -q -y -p "$target/tools/helm" -c conda-forge kubernetes-helm
     if ! command -v kubernetes-validate >/dev/null; then
@@ -162,7 +263,7 @@ test_toolchain() {
     "$work/tests"
 }
 
-if [ $# = 1 ]; then set -- "$1" binary deb image compose chart toolchain; fi
+if [ $# = 1 ]; then set -- "$1" binary deb image compose pair witness chart toolchain; fi
 if [ -n "${IS_ISOLATED:-}" ]; then
     if [ "$IS_ISOLATED" = network ]; then ip link set lo up; fi
     "test_$2"
@@ -170,10 +271,11 @@ if [ -n "${IS_ISOLATED:-}" ]; then
 fi
 for kind in "${@:2}"; do
     case $kind in
-    deb | image | compose)
+    deb | image | compose | pair | witness)
         command -v ip >/dev/null || apt-get install -y --no-install-recommends iproute2
         if [ "$kind" != deb ] && ! command -v dockerd >/dev/null; then apt-get install -y --no-install-recommends docker.io; fi
-        if [ "$kind" = compose ] && [ ! -e "$target/tools/compose/bin/docker-compose" ]; then
+        if [[ $kind =~ pair|witness ]] && [ ! -x /usr/sbin/nginx ]; then apt-get install -y --no-install-recommends nginx; fi
+        if [[ $kind =~ compose|pair|witness ]] && [ ! -e "$target/tools/compose/bin/docker-compose" ]; then
             micromamba create -q -y -p "$target/tools/compose" -c conda-forge docker-compose minio-client boto3
         fi
         # Cargo lists the licenses, and has no network in the namespace.

@@ -267,8 +267,8 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "packages",
-        folders: &["tools/packaging", "cluster", "Dockerfile"],
-        units: || ci::words("binary deb image compose chart toolchain"),
+        folders: &["tools/packaging", "cluster", "Dockerfile", "Dockerfile.cluster"],
+        units: || ci::words("binary deb image compose pair witness chart toolchain"),
         seconds: 120,
         work: Work::Alone(|kind| {
             succeeds(&mut command("bash", &["tools/packaging/test.sh", &RELEASED.path("stria"), kind]))
