@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds a package into target/package. `cargo xtask package` runs this script.
 #
-#   tools/packaging/build.sh binary|deb|image|chart|all [--arch x86_64|aarch64] [--binary PATH]
+#   tools/packaging/build.sh binary|deb|image|chart|operator|all [--arch x86_64|aarch64] [--binary PATH]
 #
 # Without --binary, it builds a `dist` binary that needs only glibc 2.28, with a C toolchain from
 # conda-forge (which needs micromamba). Packages for another architecture than this machine's need
@@ -18,6 +18,8 @@ top=$(realpath "$(dirname "$0")/../..")
 arch=$(uname -m)
 version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$top/Cargo.toml")
 binary=
+# The package `operator` is the image of another program.
+program=stria manifest=Cargo.toml
 
 fail() {
     printf 'error: %s\nhint: %s\n' "$1" "$2" >&2
@@ -63,8 +65,8 @@ prepare_binary() {
             fail "$libraries has no C library" "install libc6-$machine-cross and libgcc-s1-$machine-cross"
     fi
     if [ -z "$binary" ]; then
-        portable_cargo build --profile dist --locked --bin stria
-        binary=$target/portable/$triple/dist/stria
+        portable_cargo build --profile dist --locked --manifest-path "$manifest" --bin "$program"
+        binary=$target/portable/$triple/dist/$program
         [ "$(printf '%s\n' "$GLIBC" "$(glibc_of "$binary")" | sort -V | tail -n 1)" = "$GLIBC" ] ||
             fail "the binary needs glibc $(glibc_of "$binary")" "unset RUSTFLAGS and CFLAGS"
     fi
@@ -78,8 +80,8 @@ prepare_binary() {
 # Prints the license and the license files of every crate in the binary.
 collect_licenses() {
     local name number license file
-    "${CARGO:-cargo}" tree --locked --package stria --target "$triple" --edges normal,no-proc-macro \
-        --prefix none --format '{p} {l}' |
+    "${CARGO:-cargo}" tree --locked --manifest-path "$manifest" --package "$program" \
+        --target "$triple" --edges normal,no-proc-macro --prefix none --format '{p} {l}' |
         grep -v '^stria' | sed 's/ (\*)$//' | sort -u | while read -r name number license; do
         printf '\n======== %s %s: %s (https://crates.io/crates/%s)\n\n' "$name" "${number#v}" "$license" "$name"
         for file in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${number#v}"/{LICEN[CS]E,COPYING,NOTICE}*; do
@@ -91,7 +93,7 @@ collect_licenses() {
 # Installs the binary and its licenses below the prefix $1.
 install_binary() {
     prepare_binary
-    install -D -m 755 "$work/stria" "$1/bin/stria"
+    install -D -m 755 "$work/stria" "$1/bin/$program"
     install -D -m 644 -t "$1/share/doc/stria" LICENSE "$work/third-party-licenses.gz"
 }
 
@@ -175,13 +177,14 @@ build_image() {
     need docker Docker
     build_rootfs "$work/image/target/package"
     # The last stage of the Dockerfile, with the files of the first one in its context.
-    sed -n '/^FROM scratch/,$p' Dockerfile | sed 's|--from=build ||; s| /stria/| |' >"$work/image/Dockerfile"
+    sed -n '/^FROM scratch/,$p' "$(dirname "$manifest")/Dockerfile" |
+        sed 's|--from=build ||; s| /stria/| |' >"$work/image/Dockerfile"
     # An image that this machine cannot run must not replace one that it can.
-    local tags=(--tag "stria:$version${cross:+-$machine}")
-    if [ -z "$cross" ]; then tags+=(--tag stria:latest); fi
+    local tags=(--tag "$program:$version${cross:+-$machine}")
+    if [ -z "$cross" ]; then tags+=(--tag "$program:latest"); fi
     docker build --quiet --platform "linux/$machine" "${tags[@]}" "$work/image" >/dev/null
-    docker save "${tags[1]}" | gzip -n >"$out/stria-$version-image-$arch.tar.gz"
-    echo "$out/stria-$version-image-$arch.tar.gz (and ${tags[1]} in Docker)"
+    docker save "${tags[1]}" | gzip -n >"$out/$program-$version-image-$arch.tar.gz"
+    echo "$out/$program-$version-image-$arch.tar.gz (and ${tags[1]} in Docker)"
 }
 
 build_chart() {
@@ -229,13 +232,17 @@ case $kind in
 cargo) portable_cargo "$@" ;;
 rootfs) build_rootfs "$out" ;;
 binary | deb | image | chart) "build_$kind" ;;
+operator)
+    program=stria-operator manifest=cluster/operator/Cargo.toml
+    build_image
+    ;;
 all)
     # Fail before the long build rather than after it.
     need dpkg-deb dpkg && need helm Helm && need docker Docker
     for kind in binary deb image chart; do "build_$kind"; done
     ;;
 *)
-    echo "usage: cargo xtask package binary|deb|image|chart|all [--arch x86_64|aarch64] [--binary PATH]" >&2
+    echo "usage: cargo xtask package binary|deb|image|chart|operator|all [--arch x86_64|aarch64] [--binary PATH]" >&2
     exit 2
     ;;
 esac
