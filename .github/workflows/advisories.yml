@@ -17,3 +17,4 @@ jobs:
           persist-credentials: false
       - run: cargo install cargo-deny --locked --debug --version 0.20.2
       - run: cargo deny --locked check advisories
+      - run: cargo deny --locked --manifest-path cluster/operator/Cargo.toml check advisories

@@ -45,6 +45,17 @@ jobs:
   advisories:
     uses: ./.github/workflows/advisories.yml
 
+  operator:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup component add clippy rustfmt
+      - run: cluster/operator/check.sh
+
   s3-tests:
     runs-on: ubuntu-latest
     timeout-minutes: 60

@@ -29,6 +29,7 @@ jobs:
       - uses: azure/setup-helm@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: cargo xtask package all
+      - run: cargo xtask package operator
       - name: Run the conformance cases against the packaged binary
         run: |
           tar -C "$RUNNER_TEMP" --strip-components=1 -xf target/package/stria-*-linux-*.tar.gz

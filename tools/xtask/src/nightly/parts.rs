@@ -40,6 +40,8 @@ const AVAILABILITY_PARTS: [&str; 8] = [
 ];
 /// Number of mutations of each seed of the fuzz corpora; 2,000 in CI.
 const FUZZ_ROUNDS: &str = "100000";
+/// The manifest of the Kubernetes operator, which is a workspace of its own.
+const OPERATOR: &str = "cluster/operator/Cargo.toml";
 
 /// How the units of work of a part are run.
 pub enum Work {
@@ -294,6 +296,24 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|kind| {
             succeeds(&mut command("bash", &["tools/packaging/aarch64.sh", &RELEASED.path("stria"), kind]))
         }),
+        ..SERVER
+    },
+    Part {
+        name: "Kubernetes operator: lints, unit tests and model",
+        packages: &["stria-client"],
+        folders: &["cluster/operator", "docs/reference/openapi.json", "shards/control/placement"],
+        seconds: 600,
+        work: Work::Alone(|_| {
+            succeeds(for_operator("cluster/operator/check.sh", &[]).env("STRIA_OPERATOR_SEEDS", "5000"))
+        }),
+        ..SERVER
+    },
+    Part {
+        name: "Kubernetes operator, killed during a cluster's life",
+        folders: &["cluster/operator", "tools/kubernetes", "tools/packaging", "Dockerfile"],
+        seconds: 900,
+        work: Work::Alone(|_| run_operator()),
+        sums: &["objects verified", "kills"],
         ..SERVER
     },
     Part {
@@ -633,7 +653,7 @@ pub const PARTS: &[Part] = &[
     Part {
         name: "licences, bans, sources",
         packages: &[],
-        folders: &["deny.toml"],
+        folders: &["deny.toml", "cluster/operator"],
         seconds: 300,
         work: Work::Alone(|_| deny()),
         ..SERVER
@@ -677,6 +697,20 @@ fn benchmark() -> bool {
     succeeds(&mut script) && fs::copy(current, baseline).is_ok()
 }
 
+/// Returns a command that builds the operator's workspace into a folder of its own.
+fn for_operator(program: &str, arguments: &[&str]) -> Command {
+    let mut command = command(program, arguments);
+    command.env("CARGO_TARGET_DIR", target().join("operator"));
+    command
+}
+
+fn run_operator() -> bool {
+    let operator = target().join("operator/debug/stria-operator").display().to_string();
+    let test = ["tools/kubernetes/test_operator.py", &RELEASED.path("stria"), &operator];
+    succeeds(&mut for_operator("cargo", &["build", "--locked", "--quiet", "--manifest-path", OPERATOR]))
+        && succeeds(&mut command("tools/kubernetes/cluster.sh", &test))
+}
+
 /// Runs cargo-deny without its advisory database, which would need network access. Installs the
 /// pinned version below the target directory if the machine lacks it.
 fn deny() -> bool {
@@ -694,7 +728,10 @@ fn deny() -> bool {
         binary = succeeds(install.arg("--root").arg(&root)).then_some(own.as_str());
     }
     binary.is_some_and(|binary| {
-        let mut check = Command::new(binary);
-        succeeds(check.args(["--all-features", "check", "licenses", "bans", "sources"]).current_dir(top()))
+        ["Cargo.toml", OPERATOR].into_iter().all(|manifest| {
+            let mut check = Command::new(binary);
+            check.args(["--manifest-path", manifest]).current_dir(top());
+            succeeds(check.args(["--all-features", "check", "licenses", "bans", "sources"]))
+        })
     })
 }
