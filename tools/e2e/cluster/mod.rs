@@ -24,7 +24,7 @@ mod names;
 mod packs;
 mod pair;
 pub mod peer_port;
-mod raw_drives;
+pub mod raw_drives;
 mod re_forming;
 mod read_only;
 pub mod repair;

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 const GIB: u64 = 1 << 30;
 
 /// Loop devices, and names for them in /dev that can be shuffled as a reboot does.
-struct Bay {
+pub struct Bay {
     images: TempDir,
     names: TempDir,
     /// The kernel detaches a device once its file is closed.
@@ -25,14 +25,31 @@ struct Bay {
 
 impl Bay {
     /// Attaches `count` empty devices, and gives device `n` the name `n`.
-    fn new(count: usize) -> Self {
-        let (images, names) = (must(tempfile::tempdir()), must(tempfile::tempdir_in("/dev")));
-        let mut bay = Self { images, names, devices: Vec::new() };
+    pub fn new(count: usize) -> Self {
+        let images = must(tempfile::tempdir());
         for nth in 0..count {
-            must(must(File::create(bay.image(nth))).set_len(GIB));
+            must(must(File::create(images.path().join(nth.to_string()))).set_len(GIB));
+        }
+        Self::of_images(images, count)
+    }
+
+    /// Attaches the files `0`, `1` and so on of a folder.
+    pub fn of_images(images: TempDir, count: usize) -> Self {
+        let mut bay = Self { images, names: must(tempfile::tempdir_in("/dev")), devices: Vec::new() };
+        for nth in 0..count {
             bay.attach(if nth % 2 == 0 { "512" } else { "4096" });
         }
         bay
+    }
+
+    /// The folder of the images.
+    pub fn folder(&self) -> &Path {
+        self.images.path()
+    }
+
+    /// Returns the names of all devices.
+    pub fn paths(&self) -> Vec<PathBuf> {
+        (0..self.devices.len()).map(|nth| self.name(nth).into()).collect()
     }
 
     fn image(&self, nth: usize) -> PathBuf {

@@ -57,20 +57,20 @@ pub fn send(store: &Store, request: &Request) -> Response {
 }
 
 #[track_caller]
-fn ok(store: &Store, request: &Request) -> Response {
+pub fn ok(store: &Store, request: &Request) -> Response {
     let response = send(store, request);
     assert!(response.status < 300, "{} {}: {}", request.path, response.status, response.text());
     response
 }
 
 /// Returns a body that repeats its own size.
-fn pattern(bytes: usize) -> Vec<u8> {
+pub fn pattern(bytes: usize) -> Vec<u8> {
     let mut body = format!("{bytes:08}-").repeat(bytes.div_ceil(9)).into_bytes();
     body.truncate(bytes);
     body
 }
 
-fn text<'a>(facts: &'a Value, name: &str) -> &'a str {
+pub fn text<'a>(facts: &'a Value, name: &str) -> &'a str {
     facts[name].as_str().expect("a fact")
 }
 
@@ -139,19 +139,25 @@ fn ledger_proof(store: &Store, round: &str) -> Value {
     json!([proof["root"], proof["proof"]])
 }
 
-fn versions(store: &Store, bucket: &str) -> Value {
+pub fn versions(store: &Store, bucket: &str) -> Value {
     // `Store::versions` does not wait for a failover.
     ok(store, &get(&format!("/{bucket}?versions")));
     json!(store.versions(bucket))
 }
 
+/// Adds the remote for which events stay queued.
+pub fn add_paused_hook(store: &Store) {
+    store.run("remote add hook http://127.0.0.1:1/");
+    store.run("remote pause hook");
+}
+
 /// Writes the part of a round that is also in the backup, and returns its facts. The store needs
-/// the paused remote `hook`.
+/// [`add_paused_hook`].
 pub fn write_portable(store: &Store, round: &str) -> Value {
     write_plain(store, &format!("{round}-plain"));
     let held = write_locked(store, &format!("{round}-locked"));
     let user = store.new_key(&format!("user add {round}-reader --can read:{round}-plain"));
-    store.run(&format!("ledger add {round}-ledger --segment-size 2"));
+    ok(store, &put(&format!("/-/ledger/{round}-ledger?segment-size=2"), ""));
     for key in ["a", "b", "c"] {
         ok(store, &put(&format!("/-/ledger/{round}-ledger/{key}"), key));
     }

@@ -1,23 +1,21 @@
-//! Writes the fixtures of a release, once. A release that changes a format adds archives under new
+//! Writes the fixtures of a release. A release that changes a format adds archives under new
 //! names, and keeps those of its predecessors.
 
-use std::{
-    fs::{self, OpenOptions},
-    io::Write,
-    path::Path,
-    process::Command,
-};
+use std::{env, fs, path::Path, process::Command};
 
 use serde_json::{Value, json};
-use stria_api::{client, cluster::ClusterStatus};
 use stria_harness::{server::Topology, store::Store, *};
 
 use super::{
-    BACKUP, CHECKSUMS, DRIVES, FACTS, FIXTURES, STANDALONE, checksum_line,
+    BACKUP_0_1_0, CHECKSUMS, DRIVE_COUNT, DRIVES_0_1_0, FACTS, FIXTURES, RAW_DRIVES_0_1_0, STANDALONE_0_1_0,
+    additions, checksum_line,
     contents::{self, ROUNDS},
-    expect_contents, new_store,
+    expect_additions, expect_contents, new_store, wait_for_status,
 };
+use crate::cluster::raw_drives::Bay;
 
+/// The release whose fixtures are written.
+const RELEASE: &str = "0.1.0";
 const ARCHIVE_BYTES_MAX: u64 = 1 << 20;
 
 /// Packs `members` of `folder` and the facts into the file `archive`.
@@ -40,20 +38,12 @@ fn pack(folder: &Path, members: &[&str], facts: &Value, archive: &Path) {
 fn write_backup(store: &Store, facts: &Value, archive: &Path) {
     let folder = store.folder.path();
     store.run(&format!("backup add {}/repository", folder.display()));
-    must(fs::copy(store.setup.drive(0).join("encryption.keys"), folder.join("encryption.keys")));
+    must(fs::write(folder.join("encryption.keys"), server::read_root_keys(&store.setup)));
     pack(folder, &["repository", "encryption.keys"], facts, archive);
 }
 
-fn wait_for_fragments(store: &Store) {
-    wait_for("erasure-coded objects", || {
-        let page = client::call(store.setup.admin, "GET", "/cluster/status").ok()?;
-        let status: ClusterStatus = serde_json::from_str(&page).ok()?;
-        (status.erasure.fragments > 0).then_some(())
-    });
-}
-
 /// Kills the server, and waits for its metadata processes, which may still be writing.
-fn kill(server: stria_harness::Server) {
+fn kill(server: Server) {
     let children = server.child_pids();
     must(server.kill());
     let is_running =
@@ -61,48 +51,85 @@ fn kill(server: stria_harness::Server) {
     wait_for("end of the metadata processes", || (!children.iter().any(is_running)).then_some(()));
 }
 
-/// Writes the archive of a store into `output`, and for a standalone store also that of its backup.
-fn write_store(topology: Topology, archive: &str, output: &Path) {
+/// Writes both rounds, and returns their facts and the running server. `backup` names the archive
+/// for a backup of the first round.
+fn write_rounds(store: &mut Store, backup: Option<&Path>) -> (Value, Server) {
     let [first, second] = ROUNDS;
-    let mut store = new_store(topology);
     let mut facts = json!({});
     store.restart();
-    store.run("remote add hook http://127.0.0.1:1/");
-    store.run("remote pause hook");
-    facts[first] = contents::write_portable(&store, first);
-    if topology == Topology::Drive {
-        write_backup(&store, &facts, &output.join(BACKUP));
+    contents::add_paused_hook(store);
+    facts[first] = contents::write_portable(store, first);
+    additions::write(store, first, &mut facts[first]);
+    additions::write_group(store);
+    if let Some(archive) = backup {
+        write_backup(store, &facts, archive);
     }
-    contents::write_rest(&store, first, &mut facts[first]);
-    if topology == Topology::Drives {
-        wait_for_fragments(&store);
+    contents::write_rest(store, first, &mut facts[first]);
+    if store.setup.topology == Topology::Drives {
+        wait_for_status(&store.setup, "dead bytes", |status| {
+            status["erasure"]["dead_bytes"].as_u64() > Some(0)
+        });
     }
     store.stop();
 
     let server = must(store.setup.start());
-    facts[second] = contents::write_portable(&store, second);
-    contents::write_rest(&store, second, &mut facts[second]);
-    contents::write_deletions(&store);
-    expect_contents(&store, &facts);
+    facts[second] = contents::write_portable(store, second);
+    additions::write(store, second, &mut facts[second]);
+    contents::write_rest(store, second, &mut facts[second]);
+    contents::write_deletions(store);
+    expect_contents(store, &facts);
+    expect_additions(store, &facts);
+    (facts, server)
+}
+
+fn write_directories(topology: Topology, archive: &Path, backup: Option<&Path>) {
+    let mut store = new_store(topology);
+    let (facts, server) = write_rounds(&mut store, backup);
     kill(server);
-    pack(store.folder.path(), &["data"], &facts, &output.join(archive));
+    pack(store.folder.path(), &["data"], &facts, archive);
+}
+
+/// The server is shut down, because the copy of a crashed raw drive is refused.
+fn write_raw_drives(archive: &Path) {
+    let bay = Bay::new(DRIVE_COUNT);
+    let mut store = new_store(Topology::Drives);
+    store.setup.raw_drives = bay.paths();
+    let (facts, server) = write_rounds(&mut store, None);
+    must(server.stop());
+    pack(bay.folder(), &["0", "1", "2", "3"], &facts, archive);
+}
+
+/// Runs a program in the checkout, and returns its output.
+fn output_of(program: &str, arguments: &[&str]) -> Vec<u8> {
+    let ended = must(Command::new(program).args(arguments).current_dir(env!("CARGO_MANIFEST_DIR")).output());
+    assert!(ended.status.success(), "{program}: {}", String::from_utf8_lossy(&ended.stderr));
+    ended.stdout
 }
 
 #[test]
-#[ignore = "manual: writes the fixtures of a release"]
+#[ignore = "manual: writes the fixtures of a release, and needs loop devices (root)"]
 fn write_the_fixtures_of_this_release() {
     let fixtures = Path::new(FIXTURES);
-    let archives = [STANDALONE, DRIVES, BACKUP];
-    let checksums = must(fs::read_to_string(fixtures.join(CHECKSUMS)));
-    for archive in archives {
-        assert!(!checksums.contains(archive) && !fixtures.join(archive).exists(), "{archive} is frozen");
+    let archives = [STANDALONE_0_1_0, DRIVES_0_1_0, RAW_DRIVES_0_1_0, BACKUP_0_1_0];
+    if archives.iter().any(|archive| fixtures.join(archive).exists()) {
+        let is_released = !output_of("git", &["tag", "--list", &format!("v{RELEASE}")]).is_empty();
+        assert!(!is_released, "the fixtures of {RELEASE} are frozen; add archives under new names");
+        assert!(env::var_os("UPDATE_EXPECT").is_some(), "set UPDATE_EXPECT=1 to replace the fixtures");
     }
     let output = must(tempfile::tempdir());
-    write_store(Topology::Drive, STANDALONE, output.path());
-    write_store(Topology::Drives, DRIVES, output.path());
-    let mut checksums = must(OpenOptions::new().append(true).open(fixtures.join(CHECKSUMS)));
+    let path = |archive| output.path().join(archive);
+    write_directories(Topology::Drive, &path(STANDALONE_0_1_0), None);
+    write_directories(Topology::Drives, &path(DRIVES_0_1_0), Some(&path(BACKUP_0_1_0)));
+    write_raw_drives(&path(RAW_DRIVES_0_1_0));
+
+    let old = must(fs::read_to_string(fixtures.join(CHECKSUMS)));
+    let is_kept = |line: &&str| !archives.iter().any(|archive| line.ends_with(archive));
+    let mut lines = Vec::from_iter(old.lines().filter(is_kept).map(str::to_owned));
     for archive in archives {
-        must(fs::copy(output.path().join(archive), fixtures.join(archive)));
-        must(writeln!(checksums, "{}", checksum_line(archive)));
+        must(fs::copy(path(archive), fixtures.join(archive)));
+        lines.push(checksum_line(archive));
     }
+    must(fs::write(fixtures.join(CHECKSUMS), lines.join("\n") + "\n"));
+    let formats = output_of("bash", &["tools/scripts/list-formats.sh"]);
+    must(fs::write(fixtures.join("formats.txt"), formats));
 }

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::{
     iam::{Key, iam},
     multipart::{PART_BYTES, complete},
-    server::{ACCESS_KEY, Ports, SECRET_KEY, Server, Setup, Topology, setup_in, stria_command, topology},
+    server::{ACCESS_KEY, Ports, SECRET_KEY, Server, Setup, Topology, setup_in, topology},
     tls, *,
 };
 
@@ -113,7 +113,7 @@ impl Store {
 
     /// Returns the command `stria LINE`. Words are separated by single spaces.
     pub fn command(&self, key: Key, line: &str) -> Command {
-        let mut command = stria_command();
+        let mut command = isolated_command(&self.setup.binary);
         command.args(line.split(' ')).stdin(Stdio::null());
         command.env("AWS_ENDPOINT_URL", self.url()).env("SSL_CERT_FILE", authority());
         command.env("AWS_ACCESS_KEY_ID", key.0).env("AWS_SECRET_ACCESS_KEY", key.1);
