@@ -6,13 +6,14 @@
 //! Invariant: only the owner writes these keys, and it repeats each write until it is acknowledged.
 //! Between two operations, every key therefore has exactly one legal state.
 
-use std::{io, time::Instant};
+use std::{collections::BTreeMap, io, time::Instant};
 
 use stria_base::{KIB, MIB, hash::hash64};
 use stria_bench::{Content, Random, http::Request};
 use stria_hashlanes::Md5;
 
 use super::{
+    history::SnapshotStage,
     lifecycle, lock,
     session::{Session, successful},
 };
@@ -33,14 +34,19 @@ pub(super) enum Bucket {
     Medium,
     /// A few keys with versions, which a lifecycle rule removes.
     Versioned,
+    /// Objects of the sizes that are packed.
+    Packed,
 }
 
 impl Bucket {
+    pub const ALL: [Self; 4] = [Self::Small, Self::Medium, Self::Versioned, Self::Packed];
+
     pub fn name(self) -> &'static str {
         match self {
             Self::Small => "small",
             Self::Medium => "medium",
             Self::Versioned => "versioned",
+            Self::Packed => "packed",
         }
     }
 
@@ -49,6 +55,7 @@ impl Bucket {
             (Self::Medium, _) | (Self::Versioned, 0) => 33 * KIB + random.below(MIB),
             (Self::Versioned, _) | (Self::Small, 0) => 16 + random.below(4 * KIB),
             (Self::Small, _) => 16 + random.below(128),
+            (Self::Packed, _) => 4 * KIB + random.below(44 * KIB),
         }
     }
 }
@@ -64,6 +71,31 @@ impl KeyState {
 
     fn next(self, is_live: bool) -> Self {
         Self((self.0 & !1).wrapping_add(2) | u8::from(is_live))
+    }
+}
+
+/// The states that a snapshot has of the keys that were written since it began.
+#[derive(Default)]
+struct ChangedKeys {
+    /// The number of that snapshot.
+    snapshot: u64,
+    /// `None` if a write of the key overlapped the creation, and may or may not be in the snapshot.
+    states: BTreeMap<usize, Option<KeyState>>,
+}
+
+impl ChangedKeys {
+    /// Records a write that has replaced the state `old` between these two stages.
+    fn record(&mut self, index: usize, old: KeyState, begun: SnapshotStage, ended: SnapshotStage) {
+        if self.snapshot != ended.number() {
+            *self = Self { snapshot: ended.number(), states: BTreeMap::new() };
+        }
+        self.states.entry(index).or_insert((begun == ended && ended.is_readable()).then_some(old));
+    }
+
+    /// Returns the state that the snapshot of `stage` has of a key, if that is certain.
+    fn state_in(&self, stage: SnapshotStage, index: usize, current: KeyState) -> Option<KeyState> {
+        let changed = self.states.get(&index).filter(|_| self.snapshot == stage.number());
+        changed.copied().unwrap_or(Some(current)).filter(|_| stage.is_readable())
     }
 }
 
@@ -87,12 +119,14 @@ pub(super) struct Keyspace {
     seed: u64,
     states: Vec<KeyState>,
     live_count: u64,
+    changed: ChangedKeys,
 }
 
 impl Keyspace {
     /// Creates `key_count` keys without objects. There must be at least one.
     pub fn new(bucket: Bucket, worker: u64, seed: u64, key_count: usize) -> Self {
-        Self { bucket, worker, seed, states: vec![KeyState::default(); key_count], live_count: 0 }
+        let states = vec![KeyState::default(); key_count];
+        Self { bucket, worker, seed, states, live_count: 0, changed: ChangedKeys::default() }
     }
 
     pub fn key_count(&self) -> usize {
@@ -141,6 +175,7 @@ impl Keyspace {
         let old = self.content(index, self.states[index]);
         let begun = Instant::now();
         self.write(session, index, is_live)?;
+        self.verify_snapshot(session, index)?;
         let Some(old) = old.filter(|_| self.bucket == Bucket::Versioned) else { return Ok(()) };
         let target = self.target(index);
         let version = before.header("x-amz-version-id");
@@ -158,6 +193,7 @@ impl Keyspace {
         let method = if is_live { "PUT" } else { "DELETE" };
         let request = Request { method, target: &target, headers: header.as_slice(), body: &pieces };
         let begun = Instant::now();
+        let stage = session.soak.snapshots.stage();
         if let Some(response) = session.attempt(&request, None)? {
             successful(&request, response)?;
         } else {
@@ -167,6 +203,7 @@ impl Keyspace {
             }
             session.send(&request)?;
         }
+        self.changed.record(index, old, stage, session.soak.snapshots.stage());
         self.states[index] = new;
         self.live_count = self.live_count + u64::from(is_live) - u64::from(old.is_live());
         if self.bucket == Bucket::Small {
@@ -192,6 +229,23 @@ impl Keyspace {
             format!("{target} has another encryption than it was written with")
         })?;
         Ok(response)
+    }
+
+    /// Verifies a key through the alias of the bucket's snapshot, unless that is being replaced.
+    pub fn verify_snapshot(&self, session: &mut Session<'_>, index: usize) -> io::Result<()> {
+        let stage = session.soak.snapshots.stage();
+        let Some(state) = self.changed.state_in(stage, index, self.states[index]) else { return Ok(()) };
+        let target = format!("/{}/{}", stage.alias(self.bucket), self.key(index));
+        let reading = session.read(&target, self.content(index, state).as_ref())?;
+        let may_be_deleted = session.soak.snapshots.stage() != stage;
+        if may_be_deleted && reading.response.status == 404 {
+            return Ok(());
+        }
+        reading.verified(&target)?;
+        let mut statistics = lock(&session.soak.statistics);
+        statistics.snapshot_reads += 1;
+        statistics.changed_snapshot_reads += u64::from(state != self.states[index]);
+        Ok(())
     }
 
     /// Verifies a random range of a random key's object.
@@ -252,5 +306,21 @@ mod tests {
         assert_ne!(etag_of(first), etag_of(first.next(true)));
         assert_ne!(etag_of(first), etag_of(deleted.next(true)));
         assert!(KeyState(u8::MAX).next(true).is_live());
+    }
+
+    #[test]
+    fn a_snapshot_has_the_state_before_the_first_later_write() {
+        let [taking, taken, taking_next, taken_next] = [1, 2, 3, 4].map(SnapshotStage);
+        let [first, second, third] = [1, 3, 5].map(KeyState);
+        let mut changed = ChangedKeys::default();
+        changed.record(0, first, taken, taken);
+        changed.record(0, second, taken, taken);
+        changed.record(1, first, taking, taken);
+        changed.record(1, second, taken, taken);
+        assert_eq!(changed.state_in(taken, 0, third), Some(first));
+        assert_eq!(changed.state_in(taken, 1, third), None, "a write overlapped the creation");
+        assert_eq!(changed.state_in(taken, 2, third), Some(third));
+        assert_eq!(changed.state_in(taking_next, 0, third), None);
+        assert_eq!(changed.state_in(taken_next, 0, third), Some(third));
     }
 }

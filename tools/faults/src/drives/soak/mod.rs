@@ -1,8 +1,8 @@
 //! `stria-faults soak`: hours of verified mixed load on a server with six drives, through faults.
 //!
 //! A run fills the store, keeps it in a steady state, and audits it (see [`Phase`]). The main
-//! thread injects the faults. Each worker, the large object, the lifecycle checks and the monitor
-//! have a thread of their own, and the first error of any thread ends the run.
+//! thread injects the faults. Each worker, the large object, the lifecycle checks, the snapshots
+//! and the monitor have a thread of their own, and the first error of any thread ends the run.
 //!
 //! Invariant: a fault begins only at full redundancy, apart from undetected corruption of one
 //! drive. The data survives the failure of two drives, so no loss is ever excused. The run is
@@ -10,10 +10,12 @@
 
 mod faults;
 mod growth;
+mod history;
 mod keyspace;
 mod large;
 mod lifecycle;
 mod monitor;
+mod packs;
 mod session;
 mod worker;
 
@@ -30,8 +32,10 @@ use std::{
 };
 
 use stria_base::{GIB, MIB};
+use stria_bench::http::Request;
 
 use self::{
+    history::Snapshots,
     keyspace::Bucket,
     large::LargeObject,
     monitor::{Monitor, Statistics},
@@ -48,6 +52,8 @@ const CORES: u16 = 2;
 const SMALL_OBJECT_BYTES: u64 = 3 * 450 * 3;
 /// An estimate of the space of the other objects and of the volumes' reserves.
 const OTHER_BYTES: u64 = 5 * GIB;
+/// The bucket of packed objects has few PGs, so that each has enough objects for a pack.
+const PACKED_PGS: &str = "8";
 /// The server's log in the folder of a run.
 const LOG_FILE: &str = "log";
 
@@ -74,6 +80,7 @@ struct Soak {
     phase: Mutex<Phase>,
     /// The number of threads that have yet to do their part of [`Phase::Fill`].
     filling_threads: AtomicU64,
+    snapshots: Snapshots,
     statistics: Mutex<Statistics>,
     /// The first error of any thread.
     failure: OnceLock<String>,
@@ -123,8 +130,9 @@ impl Soak {
             memory_bytes,
             begun: Instant::now(),
             phase: Mutex::new(Phase::Fill),
-            // The workers, the large object and the lifecycle checks.
-            filling_threads: AtomicU64::new(WORKERS + 2),
+            // The workers, the large object, the lifecycle checks and the snapshots.
+            filling_threads: AtomicU64::new(WORKERS + 3),
+            snapshots: Snapshots::default(),
             statistics: Mutex::default(),
             failure: OnceLock::new(),
         })
@@ -178,11 +186,24 @@ impl Soak {
         Ok(())
     }
 
-    /// Polls a condition every second. Recovery takes longer in a larger store, so the timeout
-    /// grows with the planned duration.
+    /// Returns the limit of a wait. Recovery takes longer in a larger store, so it grows with the
+    /// planned duration.
+    fn timeout(&self) -> Duration {
+        self.planned(0.5).max(Duration::from_secs(600))
+    }
+
+    /// Repeats a `stria` command until it succeeds, because a fault may interrupt it.
+    fn run_command(&self, words: &[&str]) -> io::Result<()> {
+        let mut last_error = String::new();
+        let outcome = self.wait(&format!("success of `stria {}`", words.join(" ")), || {
+            Ok(self.subject.setup.run(words).map_err(|error| last_error = error.to_string()).is_ok())
+        });
+        outcome.map_err(|error| io::Error::other(format!("{error}\n{last_error}")))
+    }
+
+    /// Polls a condition every second.
     fn wait(&self, what: &str, mut is_reached: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-        let timeout = self.planned(0.5).max(Duration::from_secs(600));
-        wait_until(what, timeout, || match self.check().and_then(|()| is_reached()) {
+        wait_until(what, self.timeout(), || match self.check().and_then(|()| is_reached()) {
             Ok(false) => {
                 thread::sleep(Duration::from_millis(800));
                 None
@@ -208,6 +229,14 @@ impl Soak {
         }
         let enabled = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
         session.call("PUT", &format!("/{}?versioning", Bucket::Versioned.name()), enabled)?;
+        let target = format!("/{}", Bucket::Packed.name());
+        session.send(&Request {
+            method: "PUT",
+            target: &target,
+            headers: &[("x-stria-pgs", PACKED_PGS)],
+            body: &[],
+        })?;
+        history::configure(&mut session)?;
         lifecycle::configure(&mut session)
     }
 
@@ -223,11 +252,15 @@ impl Soak {
             }
             scope.spawn(|| self.supervise(|| large.load(self)));
             scope.spawn(|| self.supervise(|| lifecycle::load(self)));
+            scope.spawn(|| self.supervise(|| history::load(self)));
             self.supervise(|| faults::run(self));
             self.enter(Phase::Audit);
         });
         self.check()?;
         self.say("the audit begins");
+        // The workers then read compacted packs, also through the snapshots.
+        history::close_windows(self)?;
+        packs::audit(self)?;
         thread::scope(|scope| {
             for worker in &workers {
                 scope.spawn(move || self.supervise(|| worker.audit(self)));
@@ -236,11 +269,23 @@ impl Soak {
         });
         self.check()?;
         lifecycle::audit(self)?;
+        history::audit(self)?;
         faults::stop(self)
     }
 
     fn print_summary(&self) {
         let statistics = lock(&self.statistics);
+        println!(
+            "history       {} rounds of snapshots and undeletion; {} verified reads of snapshots, {} of keys \
+             that had changed since",
+            statistics.history_rounds, statistics.snapshot_reads, statistics.changed_snapshot_reads
+        );
+        println!(
+            "packs         at most {} KiB live and {} KiB dead; the audit has compacted {} KiB of dead bytes",
+            statistics.peak_packed_bytes >> 10,
+            statistics.peak_dead_bytes >> 10,
+            statistics.compacted_bytes >> 10
+        );
         println!(
             "completed     {} requests answered, {} repeated, {} faults; {} small objects, of which the \
              audit has read {}; peak RSS {} of {} MiB",

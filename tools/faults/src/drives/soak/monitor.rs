@@ -43,6 +43,18 @@ pub(super) struct Statistics {
     pub audited: u64,
     /// The largest RSS of any server process.
     pub peak_bytes: u64,
+    /// The number of times that the snapshots were replaced and an object was undeleted.
+    pub history_rounds: u64,
+    /// The verified reads through the alias of a snapshot.
+    pub snapshot_reads: u64,
+    /// Those of them whose key had been written since the snapshot.
+    pub changed_snapshot_reads: u64,
+    /// The most live bytes that packs had in any sample.
+    pub peak_packed_bytes: u64,
+    /// The same for their dead bytes.
+    pub peak_dead_bytes: u64,
+    /// The dead bytes that the audit has seen a compaction free.
+    pub compacted_bytes: u64,
     /// The latencies of reads of small objects since the last sample, including retries.
     pub reads: LatencyHistogram,
     /// The same for writes.
@@ -72,6 +84,9 @@ pub(super) struct Sample {
     pub data: Option<f64>,
     pub wal: Option<f64>,
     pub live_wal: Option<f64>,
+    packed: Option<f64>,
+    dead_in_packs: Option<f64>,
+    history_objects: Option<f64>,
     read_p99: Option<f64>,
     write_p99: Option<f64>,
 }
@@ -79,7 +94,7 @@ pub(super) struct Sample {
 /// Selects or derives one value of a sample.
 pub(super) type Measure = fn(&Sample) -> Option<f64>;
 
-const COLUMNS: [(&str, Measure); 15] = [
+const COLUMNS: [(&str, Measure); 18] = [
     ("seconds", |sample| Some(sample.seconds)),
     ("is_steady", |sample| Some(f64::from(u8::from(sample.is_steady)))),
     ("small_objects", |sample| Some(sample.small_objects as f64)),
@@ -93,6 +108,9 @@ const COLUMNS: [(&str, Measure); 15] = [
     ("data_mib", |sample| sample.data),
     ("wal_mib", |sample| sample.wal),
     ("live_wal_mib", |sample| sample.live_wal),
+    ("packed_mib", |sample| sample.packed),
+    ("dead_in_packs_mib", |sample| sample.dead_in_packs),
+    ("history_objects", |sample| sample.history_objects),
     ("read_p99_us", |sample| sample.read_p99),
     ("write_p99_us", |sample| sample.write_p99),
 ];
@@ -158,6 +176,7 @@ impl Sample {
         // This waits while the server is paused, so it must not hold a lock.
         if let Ok(metrics) = Metrics::read(&soak.subject.setup) {
             sample.add_metrics(soak, &metrics);
+            sample.add_packs_and_history(soak, &metrics);
         }
         sample.add_processes(soak)?;
         sample.seconds = soak.begun.elapsed().as_secs_f64();
@@ -168,6 +187,17 @@ impl Sample {
         sample.read_p99 = p99(&mem::take(&mut statistics.reads));
         sample.write_p99 = p99(&mem::take(&mut statistics.writes));
         Ok(sample)
+    }
+
+    fn add_packs_and_history(&mut self, soak: &Soak, metrics: &Metrics) {
+        let packed_bytes = metrics.sum("stria_pack_live_bytes");
+        let dead_bytes = metrics.sum("stria_pack_dead_bytes");
+        self.packed = Some(mebibytes(packed_bytes));
+        self.dead_in_packs = Some(mebibytes(dead_bytes));
+        self.history_objects = Some(metrics.sum("stria_bucket_history_objects"));
+        let mut statistics = lock(&soak.statistics);
+        statistics.peak_packed_bytes = statistics.peak_packed_bytes.max(packed_bytes as u64);
+        statistics.peak_dead_bytes = statistics.peak_dead_bytes.max(dead_bytes as u64);
     }
 
     fn add_metrics(&mut self, soak: &Soak, metrics: &Metrics) {

@@ -1,7 +1,9 @@
 //! One client of the soak test: its share of the fill, of the mixed load and of the audit.
 
 use std::{
-    io, thread,
+    io,
+    ops::RangeInclusive,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -19,6 +21,9 @@ use crate::options::Options;
 pub(super) const WORKERS: u64 = 64;
 const MEDIUM_KEYS: usize = 4;
 const VERSIONED_KEYS: usize = 4;
+/// A worker has one packed object for this many small ones, within [`PACKED_KEYS`].
+const SMALL_PER_PACKED: u64 = 100;
+const PACKED_KEYS: RangeInclusive<u64> = 4..=64;
 const IDLE_PAUSE: Duration = Duration::from_millis(40);
 /// The number of objects in a listing of the mixed load.
 const LISTED_OBJECTS: usize = 100;
@@ -33,16 +38,20 @@ pub(super) struct Worker {
     small: Keyspace,
     medium: Keyspace,
     versioned: Keyspace,
+    packed: Keyspace,
 }
 
 impl Worker {
     pub fn new(options: &Options, number: u64) -> Self {
+        let quota = options.objects.div_ceil(WORKERS);
+        let packed_keys = (quota / SMALL_PER_PACKED).clamp(*PACKED_KEYS.start(), *PACKED_KEYS.end());
         Self {
             random: Random::new(options.seed ^ ((number + 1) << 48)),
-            quota: options.objects.div_ceil(WORKERS),
+            quota,
             small: Keyspace::new(Bucket::Small, number, options.seed, 1),
             medium: Keyspace::new(Bucket::Medium, number, options.seed, MEDIUM_KEYS),
             versioned: Keyspace::new(Bucket::Versioned, number, options.seed, VERSIONED_KEYS),
+            packed: Keyspace::new(Bucket::Packed, number, options.seed, packed_keys as usize),
         }
     }
 
@@ -50,6 +59,7 @@ impl Worker {
     /// objects that were deleted. Mixed operations that were missed are dropped.
     pub fn load(&mut self, soak: &Soak) -> io::Result<()> {
         let mut session = Session::new(soak);
+        (0..self.packed.key_count()).try_for_each(|index| self.packed.replace(&mut session, index, true))?;
         let interval = Duration::from_secs_f64(WORKERS as f64 / soak.options.rate.max(1) as f64);
         // Workers that act in step would send bursts.
         let offset = self.random.below(1000) as f64 / 1000.0;
@@ -86,6 +96,7 @@ impl Worker {
         let keys = match random.below(100) {
             0..4 => &mut self.medium,
             4..14 => &mut self.versioned,
+            14..18 => &mut self.packed,
             _ => &mut self.small,
         };
         let index = keys.random_index(random);
@@ -94,6 +105,7 @@ impl Worker {
             25..35 => keys.replace(session, index, false),
             35..37 => keys.verify_listing(session, index, LISTED_OBJECTS),
             37..57 => keys.verify_range(session, random),
+            57..67 => keys.verify_snapshot(session, index),
             _ => keys.verify(session, index).map(drop),
         }
     }
@@ -102,12 +114,13 @@ impl Worker {
     /// planned duration.
     pub fn audit(&self, soak: &Soak) -> io::Result<()> {
         let mut session = Session::new(soak);
-        for keys in [&self.small, &self.medium, &self.versioned] {
+        for keys in [&self.small, &self.medium, &self.versioned, &self.packed] {
             keys.verify_listing(&mut session, 0, usize::MAX)?;
         }
-        for keys in [&self.medium, &self.versioned] {
+        for keys in [&self.medium, &self.versioned, &self.packed] {
             for index in 0..keys.key_count() {
                 keys.verify(&mut session, index)?;
+                keys.verify_snapshot(&mut session, index)?;
             }
         }
         let end = Instant::now() + soak.planned(0.125);
