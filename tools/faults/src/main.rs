@@ -80,6 +80,9 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
   scaling [--quick] [--dimensions A,B] [--probes A,B] [--part I/N] [--table FILE] [--output DIR]
                       count the cost of requests and jobs at two sizes of each dimension, and check its growth
   snapshots           measure snapshots and undelete windows on one drive, six drives and three hosts
+  benchmarks [--only PART] [--quick]
+                      measure several servers; --quick only checks that a part works. PART: formation, two-hosts,
+                      replacement, raft-snapshot, site-latency, cold-tier
   churn [--seconds N] [--rate OPS]
                       overwrite and delete at 80 % full; measure space, write amplification and latency
   soak [--seconds N] [--objects N] [--large-bytes SIZE] [--fault-interval SECONDS] [--rate OPS] [--memory SIZE]
@@ -113,6 +116,7 @@ fn main() -> ExitCode {
     };
     let outcome = match command.as_str() {
         "availability" => cluster::availability::run(&options),
+        "benchmarks" => cluster::benchmarks::run(&options),
         "churn" => churn::run(&options),
         "container" => container::run(&options),
         "cluster" => cluster::run(&options),

@@ -57,7 +57,7 @@ pub struct Options {
     pub seed: u64,
     /// Folder for stores and journals.
     pub data: PathBuf,
-    /// Whether `overload`, `nvme` and `scaling` take their short forms.
+    /// Whether `benchmarks`, `overload`, `nvme` and `scaling` take their short forms.
     pub is_quick: bool,
     /// Whether `overload` and `availability` also fail when requests become too slow.
     pub is_gate: bool,
@@ -84,6 +84,7 @@ fn is_part(name: &str) -> bool {
     crate::nvme::is_part(name)
         || PARTS.contains(&name)
         || crate::cluster::availability::is_part(name)
+        || crate::cluster::benchmarks::is_part(name)
         || crate::drives::faults::is_scenario(name)
         || crate::drives::matrix::is_fault(name)
         || crate::drives::restore::is_layout(name)

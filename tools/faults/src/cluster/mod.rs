@@ -5,6 +5,7 @@
 //! history is linearizable. It observes the hosts only from outside.
 
 pub mod availability;
+pub mod benchmarks;
 mod checker;
 mod clients;
 mod cost;

@@ -3,7 +3,7 @@
 //! Invariant: a part passes only if every acknowledged write has arrived. Remotes are real servers,
 //! which `tools/faults/servers.py` starts.
 
-mod api;
+pub(super) mod api;
 mod distance;
 mod event;
 mod external;
