@@ -218,7 +218,7 @@ fn install() -> bool {
 }
 
 /// Runs ceph/s3-tests if the caller provides a checkout. Its time is not part of the budget.
-fn ceph_suite() -> bool {
+pub fn ceph_suite() -> bool {
     let Ok(checkout) = std::env::var("STRIA_S3_TESTS") else {
         stria_harness::skip::report(S3_TESTS, "STRIA_S3_TESTS names no checkout of the suite");
         return true;
@@ -427,6 +427,18 @@ pub fn run_here(arguments: &[String]) -> ExitCode {
     let passed = step.is_some_and(|step| (step.run)());
     println!("{CPU_LINE}{}", cpu_seconds());
     exit(passed)
+}
+
+/// Returns the steps that check something by themselves, apart from ceph/s3-tests.
+pub fn checks() -> impl Iterator<Item = &'static str> {
+    let names = STEPS.iter().map(|step| step.name);
+    names.filter(|name| ![BUILD, INSTALL, SIMULATOR_BUILD, S3_TESTS].contains(name))
+}
+
+/// Runs one of [`checks`] in this process. Both builds must have been made.
+pub fn run_check(name: &str) -> bool {
+    let step = STEPS.iter().find(|step| step.name == name);
+    step.is_some_and(|step| (!step.after.contains(&INSTALL) || install()) && (step.run)())
 }
 
 /// Processor time of this process and of those it waited for.

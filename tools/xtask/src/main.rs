@@ -39,6 +39,9 @@ Tiers:
                      installs what is missing. [--after-tests] leaves out `cargo test`.
                      Costly suites rotate by commit; STRIA_CI_TURN=1..6|all selects their cases
   nightly --hours N  Run the long tests, resuming the last run; results go to target/nightly
+  release [NAME...]  Run the checks of a release, or the named ones, and write their record to
+                     docs/internals/releases.md. Resumes the last run. Needs root [--hours N]
+                     [--except NAME]. [--list] only shows the results, and [--record] only writes them
 
 Packages, which go to target/package:
   package KIND       Build the portable binary, deb, image, chart, or all
@@ -95,6 +98,8 @@ A real server under load (all take --binary PATH):
                      [--from BINARY] [--nodes N]
   services           Check that no event or replica is lost: with hosts killed, brokers restarted, MinIO
                      as the destination, and three partitioned sites [--only PART] [--kills N]
+  benchmarks         Measure formation, two hosts, the replacement of a host, Raft snapshots, sites and
+                     a cold tier (use a release build) [--only PART] [--quick]
   restart            Time the replay of 200 MiB of WAL (use a release build)
   index              Time the start of a store with 1,000,000 objects [--objects N]
   churn              Overwrite and delete at 80% full for 30 minutes [--seconds N] [--rate OPS]
@@ -129,6 +134,8 @@ fn dispatch() -> ExitCode {
         "nightly" => nightly::run(rest),
         "nightly-here" => nightly::run_here(rest),
         "nightly-unit" => nightly::run_unit(rest),
+        "release" => nightly::release::run(rest),
+        "release-here" => nightly::release::run_here(rest),
         "mutate-sim" => mutate_sim::run(rest),
         "sim" => simulator::run(rest),
         "scenarios" | "model" => simulator::test(command, rest),
@@ -148,9 +155,8 @@ fn dispatch() -> ExitCode {
         "conformance" => conformance::run(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
         | "fault-disk" | "nvme" | "upgrade" | "drives" | "drive-faults" | "large-host" | "erasure"
-        | "availability" | "fault-matrix" | "restore-drill" | "soak" | "scaling" | "services" => {
-            faults::run(command, rest)
-        }
+        | "availability" | "fault-matrix" | "restore-drill" | "soak" | "scaling" | "services"
+        | "benchmarks" => faults::run(command, rest),
         "timing-model" => faults::run_with_simulator(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");

@@ -3,9 +3,13 @@
 //! It tests the last commit, never the working tree, in a separate checkout below the target
 //! directory. A run may be stopped at any time. The next one resumes where it was, and repeats the
 //! unit of work that was interrupted. Results go to `target/nightly/results/YYYY-MM-DD`.
+//!
+//! [`release`] runs other parts in the same way, and shares those results.
 
 mod parts;
+pub mod release;
 mod results;
+mod units;
 
 use std::{
     collections::BTreeSet,
@@ -13,18 +17,18 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
-    sync::Mutex,
+    sync::{Mutex, OnceLock},
     time::{Duration, Instant},
 };
 
 use self::{
     parts::{PARTS, Part, Work},
     results::{Line, ResultsLog, Summary},
+    units::{Sources, Unit},
 };
 use crate::{
     copies, mutate_sim,
     outcome::{Outcome, describe_skips},
-    packages::Packages,
     run::{Profile, Programs, cargo, command, exit, output, own_program, succeeds, target},
     suites,
 };
@@ -33,38 +37,61 @@ use crate::{
 const MUTANTS_PER_TURN: usize = 8;
 /// How many lines of the output of each unit of work are kept in the results.
 const OUTPUT_LINES: usize = 12;
+const HOURS_MAX: f64 = 365.0 * 24.0;
 
-/// Updates the separate checkout to `HEAD` and runs the tests there.
-///
-/// The tests also stop if this process is killed: a shell reads from a pipe that only this process
-/// holds open, and kills its process group when the pipe closes.
+/// Runs the nightly tier on the last commit.
 pub fn run(arguments: &[String]) -> ExitCode {
     let hours = match arguments {
-        [flag, hours] if flag == "--hours" => hours.parse::<f64>().ok().filter(|hours| *hours > 0.0),
+        [flag, hours] if flag == "--hours" => parse_hours(hours),
         _ => None,
     };
     let Some(hours) = hours else {
         eprintln!("nightly --hours N");
         return ExitCode::from(2);
     };
-    let Some(tree) = checkout() else { return ExitCode::FAILURE };
-    let date = output(&mut command("date", &["-u", "+%Y-%m-%d"])).unwrap_or_default();
-    let results = target().join("nightly/results").join(date.trim());
+    exit(run_in_checkout("nightly-here", hours, &[], &[]))
+}
+
+/// Parses a time budget, which may be up to a year.
+fn parse_hours(text: &str) -> Option<f64> {
+    text.parse().ok().filter(|hours| *hours > 0.0 && *hours <= HOURS_MAX)
+}
+
+fn today() -> String {
+    output(&mut command("date", &["-u", "+%Y-%m-%d"])).unwrap_or_default().trim().to_owned()
+}
+
+fn results_folder() -> PathBuf {
+    target().join("nightly/results").join(today())
+}
+
+fn head_commit() -> Result<String, String> {
+    let commit = output(&mut command("git", &["rev-parse", "--short", "HEAD"]));
+    Ok(commit.ok_or("git rev-parse failed")?.trim().to_owned())
+}
+
+/// Updates the separate checkout to `HEAD`, and runs `cargo xtask TASK HOURS RESULTS ARGUMENTS`
+/// there. Returns whether that had no failure.
+///
+/// The tests also stop if this process is killed: a shell reads from a pipe that only this process
+/// holds open, and kills its process group when the pipe closes.
+fn run_in_checkout(task: &str, hours: f64, arguments: &[String], environment: &[(&str, String)]) -> bool {
+    let Some(tree) = checkout() else { return false };
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"exec 3<&0; (cat <&3; kill -TERM 0) & exec 3<&-; "$@" </dev/null"#, "sh"]);
-    shell.arg(cargo(&[]).get_program()).args(["run", "--quiet", "--package", "xtask", "--", "nightly-here"]);
-    shell.arg(hours.to_string()).arg(results).current_dir(&tree);
-    shell.env("CARGO_TARGET_DIR", target().join("nightly/target")).stdin(Stdio::piped()).process_group(0);
-    match shell.spawn() {
+    shell.arg(cargo(&[]).get_program()).args(["run", "--quiet", "--package", "xtask", "--", task]);
+    shell.arg(hours.to_string()).arg(results_folder()).args(arguments).current_dir(&tree);
+    shell.env("CARGO_TARGET_DIR", target().join("nightly/target")).envs(environment.iter().cloned());
+    match shell.stdin(Stdio::piped()).process_group(0).spawn() {
         Ok(mut shell) => {
             let held = shell.stdin.take();
             let passed = shell.wait().is_ok_and(stria_harness::skip::inherit);
             drop(held);
-            exit(passed)
+            passed
         }
         Err(error) => {
             eprintln!("cannot start sh: {error}");
-            ExitCode::FAILURE
+            false
         }
     }
 }
@@ -86,36 +113,29 @@ fn checkout() -> Option<PathBuf> {
     succeeds(&mut checkout).then_some(tree)
 }
 
-/// A unit of work: its name, and a hash of the sources that it tests.
-struct Unit {
-    name: String,
-    key: String,
-}
-
-/// The state of a nightly run.
+/// The state of a run.
 struct Run {
     results_log: Mutex<ResultsLog>,
+    /// The folder for the whole output of each unit.
+    logs: PathBuf,
     commit: String,
     until: Instant,
+    /// Whether the programs have been built, once a unit has needed them.
+    is_built: OnceLock<bool>,
 }
 
 /// Runs the nightly tier in this checkout. The arguments are the number of hours and the folder for
 /// the results.
 pub fn run_here(arguments: &[String]) -> ExitCode {
     let [hours, results] = arguments else { return ExitCode::from(2) };
-    let Ok(hours) = hours.parse::<f64>() else { return ExitCode::from(2) };
-    let until = Instant::now() + Duration::from_secs_f64(hours * 3600.0);
-    clean_up();
-    if !suites::build() || !suites::build_simulator() || Programs::build(Profile::Release).is_none() {
-        return ExitCode::FAILURE;
-    }
-    match run_all(until, results.into()) {
-        Ok(passed) => exit(passed),
-        Err(message) => {
-            eprintln!("nightly: {message}");
-            ExitCode::FAILURE
-        }
-    }
+    report(Run::begin(hours, results.as_ref()).and_then(|run| run_all(&run)))
+}
+
+fn report(outcome: Result<bool, String>) -> ExitCode {
+    exit(outcome.unwrap_or_else(|message| {
+        eprintln!("error: {message}");
+        false
+    }))
 }
 
 /// Removes the stores, mounts, loop devices and network namespaces that killed runs have left
@@ -148,13 +168,9 @@ fn clean_up() {
 
 /// Gives each part its turn until everything is done or no unit fits the time that is left. Returns
 /// whether no unit failed.
-fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
-    let packages = Packages::of_workspace().ok_or("cargo metadata failed")?;
-    let commit =
-        output(&mut command("git", &["rev-parse", "--short", "HEAD"])).ok_or("git rev-parse failed")?;
-    let run =
-        Run { results_log: Mutex::new(ResultsLog::open(&results)?), commit: commit.trim().to_owned(), until };
-    let all: Vec<(&Part, Vec<Unit>)> = PARTS.iter().map(|part| (part, units(part, &packages))).collect();
+fn run_all(run: &Run) -> Result<bool, String> {
+    let sources = Sources::of_head()?;
+    let all: Vec<(&Part, Vec<Unit>)> = PARTS.iter().map(|part| (part, sources.units(part))).collect();
     let summaries: Vec<Summary<'_>> = all
         .iter()
         .map(|(part, units)| Summary {
@@ -182,7 +198,7 @@ fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
                 passed &= outcome != Outcome::Failed;
                 tried.insert((part.name, name));
             }
-            run.results_log().write_page(&title(), &summaries)?;
+            run.results_log().write_page(&format!("Nightly tests: {}", machine()), &summaries)?;
         }
         if tried.len() == before {
             for (part, units) in &all {
@@ -199,41 +215,54 @@ fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
     }
 }
 
-fn title() -> String {
+fn machine() -> String {
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpu.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    format!("Nightly tests: kernel {}, {cores} cores, {}", kernel.trim(), model.map_or("-", |(_, name)| name))
+    format!("kernel {}, {cores} cores, {}", kernel.trim(), model.map_or("-", |(_, name)| name))
 }
 
-/// All units of a part. Their keys are hashes of git's ids of the sources that they test, and so
-/// change when the sources do.
-fn units(part: &Part, packages: &Packages) -> Vec<Unit> {
-    let mut paths = packages.sources(part.packages);
-    paths.extend(part.folders.iter().map(|folder| (*folder).to_owned()));
-    paths.extend(["Cargo.lock", "Cargo.toml"].map(str::to_owned));
-    let mut names = command("git", &["rev-parse"]);
-    let sources = output(names.args(paths.iter().map(|path| format!("HEAD:{path}"))))
-        .expect("the folders of every part are committed");
-    let own = |name: &str| match part.work {
-        Work::Alone(_) => String::new(),
-        Work::SimMutants => {
-            let patches = mutate_sim::patches();
-            let patch = patches.iter().find(|patch| copies::name(patch) == name);
-            patch.and_then(|patch| fs::read_to_string(patch).ok()).unwrap_or_default()
-        }
-    };
-    (part.units)().into_iter().map(|name| Unit { key: key(&(sources.clone() + &own(&name))), name }).collect()
-}
-
-/// FNV-1a, 64 bits: short, and the same with every compiler.
-fn key(text: &str) -> String {
-    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    format!("{:016x}", text.bytes().fold(0xcbf2_9ce4_8422_2325, step))
+/// Returns the lines of a unit's output that its result keeps: the last ones, the skips, and those
+/// that the part highlights.
+fn excerpt(part: &Part, printed: &str) -> String {
+    let lines: Vec<&str> = printed.lines().filter(|line| !line.is_empty()).collect();
+    let (earlier, last) = lines.split_at(lines.len().saturating_sub(OUTPUT_LINES));
+    let notable = earlier.iter().filter(|line| part.is_notable(line));
+    Vec::from_iter(notable.chain(last).copied()).join("\n")
 }
 
 impl Run {
+    fn begin(hours: &str, results: &Path) -> Result<Self, String> {
+        let hours = parse_hours(hours).ok_or("the hours are invalid")?;
+        clean_up();
+        Ok(Self {
+            results_log: Mutex::new(ResultsLog::open(results)?),
+            logs: results.join("logs"),
+            commit: head_commit()?,
+            until: Instant::now() + Duration::from_secs_f64(hours * 3600.0),
+            is_built: OnceLock::new(),
+        })
+    }
+
+    /// Builds the programs that `part` runs, unless that has been done.
+    fn build_for(&self, part: &Part) -> Result<(), String> {
+        let build =
+            || suites::build() && suites::build_simulator() && Programs::build(Profile::Release).is_some();
+        if matches!(part.work, Work::WithoutBuild(_)) || *self.is_built.get_or_init(build) {
+            return Ok(());
+        }
+        Err("the programs do not build".to_owned())
+    }
+
+    /// Saves the whole output of a unit, and returns the path of the file.
+    fn save_log(&self, part: &Part, unit: &Unit, printed: &str) -> Result<PathBuf, String> {
+        let name = format!("{} {} {}", part.name, unit.name, self.commit);
+        let path = self.logs.join(name.replace(|letter: char| !letter.is_alphanumeric(), "-") + ".log");
+        let written = fs::create_dir_all(&self.logs).and_then(|()| fs::write(&path, printed));
+        written.map_err(|error| format!("{}: {error}", path.display())).map(|()| path)
+    }
+
     fn results_log(&self) -> std::sync::MutexGuard<'_, ResultsLog> {
         self.results_log.lock().expect("no thread panics while it holds the lock")
     }
@@ -259,21 +288,26 @@ impl Run {
             unit.name,
             describe_skips(printed)
         );
-        let lines: Vec<&str> = printed.lines().filter(|line| !line.is_empty()).collect();
+        let log = self.save_log(part, unit, printed)?;
+        if outcome == Outcome::Failed {
+            println!("         see {}", log.display());
+        }
         self.results_log().add(Line {
             part: part.name.to_owned(),
             unit: unit.name.clone(),
             key: unit.key.clone(),
             commit: self.commit.clone(),
+            date: today(),
             seconds,
             outcome,
-            printed: lines[lines.len().saturating_sub(OUTPUT_LINES)..].join("\n"),
+            printed: excerpt(part, printed),
         })
     }
 
     /// Does the next of the units that are left. Returns their names and outcomes.
     fn turn<'a>(&self, part: &Part, left: &[&'a Unit]) -> Result<Vec<(&'a String, Outcome)>, String> {
         let Some(first) = left.first().filter(|_| self.has_time(part.seconds)) else { return Ok(Vec::new()) };
+        self.build_for(part)?;
         let some = &left[..left.len().min(MUTANTS_PER_TURN)];
         let progress = Mutex::new((Instant::now(), Vec::new(), None));
         let record = |name: &str, outcome: Outcome, printed: &str| {
@@ -286,7 +320,7 @@ impl Run {
             progress.2.is_none() && self.has_time(part.seconds)
         };
         match part.work {
-            Work::Alone(_) => {
+            Work::Alone(_) | Work::WithoutBuild(_) => {
                 let (outcome, printed) = alone(part, first);
                 record(&first.name, outcome, &printed);
             }
@@ -328,34 +362,44 @@ fn alone(part: &Part, unit: &Unit) -> (Outcome, String) {
 /// Runs one unit in this process. The arguments are the names of the part and of the unit.
 pub fn run_unit(arguments: &[String]) -> ExitCode {
     let [part, unit] = arguments else { return ExitCode::from(2) };
-    let part = PARTS.iter().find(|known| known.name == part);
-    exit(part.is_some_and(|part| matches!(part.work, Work::Alone(run) if run(unit))))
+    let part = release::all_parts().find(|known| known.name == part);
+    exit(
+        part.is_some_and(|part| matches!(part.work, Work::Alone(run) | Work::WithoutBuild(run) if run(unit))),
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::packages::Packages;
 
     #[test]
     fn every_part_has_units_and_a_name_of_its_own() {
         let packages = Packages::of_workspace().expect("metadata");
-        for part in PARTS {
+        for part in release::all_parts() {
             assert!(!(part.units)().is_empty(), "{}", part.name);
             assert!(
-                part.folders.iter().all(|folder| crate::run::top().join(folder).exists()),
+                part.folders
+                    .iter()
+                    .all(|folder| crate::run::top().join(folder.trim_start_matches('!')).exists()),
                 "{}",
                 part.name
             );
             let unknown = part.packages.iter().find(|name| packages.sources(&[name]).is_empty());
             assert_eq!(unknown, None, "{}: a package that is not there", part.name);
         }
-        let names: BTreeSet<&str> = PARTS.iter().map(|part| part.name).collect();
-        assert_eq!(names.len(), PARTS.len());
+        let names: BTreeSet<&str> = release::all_parts().map(|part| part.name).collect();
+        assert_eq!(names.len(), release::all_parts().count());
     }
 
     #[test]
-    fn another_source_is_another_key() {
-        assert_eq!(key(""), "cbf29ce484222325");
-        assert_ne!(key("a"), key("b"));
+    fn a_result_keeps_its_skips_and_highlights() {
+        let part = Part { highlights: &["of the lines"], ..parts::SERVER };
+        let end = "end\n".repeat(OUTPUT_LINES);
+        let printed = format!("noise\nSPDK: SKIPPED, absent\n92% of the lines\n{end}");
+        assert_eq!(
+            excerpt(&part, &printed),
+            format!("SPDK: SKIPPED, absent\n92% of the lines\n{}", end.trim())
+        );
     }
 }

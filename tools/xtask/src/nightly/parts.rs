@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The build with the profile `release`. Packages use `dist`.
-const RELEASED: Programs = Programs::built(Profile::Release);
+pub const RELEASED: Programs = Programs::built(Profile::Release);
 /// Number of seeds that one unit of work simulates, of [`SEEDS`] in all.
 const SEEDS_PER_UNIT: u64 = 500;
 const SEEDS: u64 = 100_000;
@@ -47,6 +47,8 @@ const OPERATOR: &str = "cluster/operator/Cargo.toml";
 pub enum Work {
     /// Each unit runs in a process of its own.
     Alone(fn(&str) -> bool),
+    /// Like `Alone`, for units that run none of the programs which the tier builds.
+    WithoutBuild(fn(&str) -> bool),
     /// Each unit is a mutant that the simulator must catch.
     SimMutants,
 }
@@ -57,7 +59,8 @@ pub struct Part {
     /// Packages whose sources the part tests, with those of all packages of the workspace that they
     /// depend on.
     pub packages: &'static [&'static str],
-    /// Other folders on which the result depends.
+    /// Other folders and files on which the result depends. `""` is the whole tree, and `"!PATH"`
+    /// excludes a part of an earlier entry.
     pub folders: &'static [&'static str],
     pub units: fn() -> Vec<String>,
     /// How many seconds one unit of work usually takes. A unit that would not end in time is not
@@ -67,6 +70,16 @@ pub struct Part {
     /// Words in the output of the tests: the numbers that stand before them are added up over all
     /// units of work.
     pub sums: &'static [&'static str],
+    /// The record of a release quotes the lines of the output that contain one of these texts.
+    pub highlights: &'static [&'static str],
+}
+
+impl Part {
+    /// Whether a line of the output is highlighted, or reports a skip.
+    pub fn is_notable(&self, line: &str) -> bool {
+        stria_harness::skip::check_in(line).is_some()
+            || self.highlights.iter().any(|text| line.contains(text))
+    }
 }
 
 const SIMULATOR: Part = Part {
@@ -77,8 +90,9 @@ const SIMULATOR: Part = Part {
     seconds: 60,
     work: Work::SimMutants,
     sums: &["writes acknowledged", "crashes"],
+    highlights: &[],
 };
-const SERVER: Part = Part { packages: &["stria", "stria-faults"], units: once, sums: &[], ..SIMULATOR };
+pub const SERVER: Part = Part { packages: &["stria", "stria-faults"], units: once, sums: &[], ..SIMULATOR };
 
 /// All parts, which get their turns in this order.
 pub const PARTS: &[Part] = &[
@@ -251,7 +265,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "soak test, short form",
-        seconds: 1600,
+        seconds: 2000,
         work: Work::Alone(|_| {
             let sizes = "--seconds 1200 --objects 500000 --large-bytes 1G --fault-interval 60";
             load_test("soak", &Vec::from_iter(sizes.split(' ')))
@@ -651,6 +665,12 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "benchmarks of several servers, short form",
+        seconds: 120,
+        work: Work::Alone(|_| load_test("benchmarks", &["--quick"])),
+        ..SERVER
+    },
+    Part {
         name: "licences, bans, sources",
         packages: &[],
         folders: &["deny.toml", "cluster/operator"],
@@ -675,7 +695,7 @@ fn simulate(workload: &str, seeds: &str) -> bool {
     succeeds(&mut simulator::start(RELEASED, &arguments))
 }
 
-fn load_test(command: &str, arguments: &[&str]) -> bool {
+pub fn load_test(command: &str, arguments: &[&str]) -> bool {
     has_no_failure(&mut faults::start(RELEASED, command, arguments))
 }
 

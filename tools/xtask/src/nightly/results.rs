@@ -26,6 +26,8 @@ pub struct Line {
     /// A hash of the tested sources. The result is valid until they change.
     pub key: String,
     pub commit: String,
+    /// The day on which the unit ended, in UTC. Earlier results have none.
+    pub date: String,
     pub seconds: u64,
     pub outcome: Outcome,
     /// The last lines that the tests of this unit of work printed.
@@ -41,6 +43,7 @@ impl Line {
             unit: word("unit")?,
             key: word("key")?,
             commit: word("commit")?,
+            date: word("date").unwrap_or_default(),
             seconds: value["seconds"].as_u64()?,
             outcome: Outcome::from_name(&word("outcome")?)?,
             printed: word("output")?,
@@ -48,8 +51,8 @@ impl Line {
     }
 
     fn print(&self) -> String {
-        json!({"part": self.part, "unit": self.unit, "key": self.key, "commit": self.commit, "seconds": self.seconds,
-            "outcome": self.outcome.name(), "output": self.printed})
+        json!({"part": self.part, "unit": self.unit, "key": self.key, "commit": self.commit, "date": self.date,
+            "seconds": self.seconds, "outcome": self.outcome.name(), "output": self.printed})
         .to_string()
     }
 
@@ -99,6 +102,11 @@ impl ResultsLog {
         self.lines.iter().any(|line| {
             line.outcome == Outcome::Passed && line.part == part && line.unit == unit && line.key == key
         })
+    }
+
+    /// Returns all results of a unit, for any sources, oldest first.
+    pub fn results_of(&self, part: &str, unit: &str) -> Vec<&Line> {
+        self.lines.iter().filter(|line| line.part == part && line.unit == unit).collect()
     }
 
     /// The part to which the newest result belongs; `None` when there is no result.
@@ -185,6 +193,7 @@ mod tests {
             unit: unit.into(),
             key: key.into(),
             commit: "abc".into(),
+            date: "2026-01-01".into(),
             seconds: 3600,
             outcome,
             printed,
