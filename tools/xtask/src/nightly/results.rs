@@ -50,7 +50,7 @@ impl Line {
         })
     }
 
-    fn print(&self) -> String {
+    pub fn print(&self) -> String {
         json!({"part": self.part, "unit": self.unit, "key": self.key, "commit": self.commit, "date": self.date,
             "seconds": self.seconds, "outcome": self.outcome.name(), "output": self.printed})
         .to_string()
@@ -95,6 +95,17 @@ impl ResultsLog {
         let texts = folders.iter().filter_map(|folder| fs::read_to_string(folder.join(FILE)).ok());
         let lines = texts.flat_map(|text| text.lines().filter_map(Line::parse).collect::<Vec<_>>()).collect();
         Ok(Self { folder: folder.to_owned(), lines })
+    }
+
+    /// Adds the lines of `text`, which another checkout may have written, as the oldest results.
+    /// Those that this log already has are omitted.
+    pub fn prepend(&mut self, text: &str) {
+        let is_new = |line: &Line| {
+            let is_same = |known: &&Line| Line { printed: line.printed.clone(), ..(*known).clone() } == *line;
+            !self.results_of(&line.part, &line.unit).iter().any(is_same)
+        };
+        let new = Vec::from_iter(text.lines().filter_map(Line::parse).filter(is_new));
+        self.lines.splice(..0, new);
     }
 
     /// Whether a unit of work has passed with the sources whose hash is `key`.

@@ -51,7 +51,7 @@ pub const FIRST: &[Part] = &[
     },
     Part {
         name: "CI, steps that read the documentation",
-        folders: &["", "!docs/internals/releases.md"],
+        folders: &["", "!docs/internals/releases.md", "!docs/internals/release-checks.jsonl"],
         units: || DOCUMENTATION_STEPS.map(str::to_owned).into(),
         work: Work::Alone(ci::run_check),
         ..SERVER

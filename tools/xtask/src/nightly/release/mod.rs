@@ -32,6 +32,8 @@ use crate::{
 const USAGE: &str = "usage: cargo xtask release [--list | --record] [--hours N] [--except NAME]... [NAME...]";
 /// The page with the record.
 const PAGE: &str = "docs/internals/releases.md";
+/// The results behind the record, from which a run on another machine continues.
+const RESULTS: &str = "docs/internals/release-checks.jsonl";
 const S3_TESTS_VARIABLE: &str = "STRIA_S3_TESTS";
 
 /// Returns all checks in the order in which they run, which begins with those that fail soonest.
@@ -105,10 +107,15 @@ pub fn run(arguments: &[String]) -> ExitCode {
     report(conclude(&options).map(|has_no_failure| has_no_failure && has_run))
 }
 
+fn recorded_results() -> Result<String, String> {
+    fs::read_to_string(top().join(RESULTS)).map_err(|error| format!("{RESULTS}: {error}"))
+}
+
 /// Prints the state of the selected checks, and writes the record of all. Returns whether none has
 /// failed, and reports a skip unless all have passed.
 fn conclude(options: &Options) -> Result<bool, String> {
-    let (sources, results) = (Sources::of_head()?, ResultsLog::open(&results_folder())?);
+    let (sources, mut results) = (Sources::of_head()?, ResultsLog::open(&results_folder())?);
+    results.prepend(&recorded_results()?);
     let checks = Vec::from_iter(all_parts().map(|part| Check::new(part, &units(&sources, part), &results)));
     print!("{}", record::list(&Vec::from_iter(checks.iter().filter(|check| options.selects(check.part)))));
     if !options.only_lists {
@@ -116,7 +123,9 @@ fn conclude(options: &Options) -> Result<bool, String> {
         let fault = |error: std::io::Error| format!("{}: {error}", path.display());
         let page = record::update(&fs::read_to_string(&path).map_err(fault)?, &head_commit()?, &checks)?;
         fs::write(&path, page).map_err(fault)?;
-        println!("the record is in {PAGE}");
+        fs::write(top().join(RESULTS), String::from_iter(checks.iter().map(Check::results)))
+            .map_err(|error| format!("{RESULTS}: {error}"))?;
+        println!("the record is in {PAGE}; commit it with {RESULTS}");
     }
     let open = checks.iter().filter(|check| !check.has_passed()).count();
     if open > 0 {
@@ -125,7 +134,8 @@ fn conclude(options: &Options) -> Result<bool, String> {
             format!("{open} of {} checks have not passed on these sources", checks.len()),
         );
     }
-    let changes = output(&mut command("git", &["status", "--porcelain", "--", ".", &format!(":!{PAGE}")]));
+    let record = [PAGE, RESULTS].map(|path| format!(":!{path}"));
+    let changes = output(command("git", &["status", "--porcelain", "--", "."]).args(record));
     if !changes.ok_or("git status failed")?.is_empty() {
         skip::report("uncommitted changes", "only the last commit is tested");
     }
@@ -145,6 +155,7 @@ pub fn run_here(arguments: &[String]) -> ExitCode {
 /// Runs one check after the other. Returns whether no unit failed.
 fn run_checks(run: &Run, options: &Options) -> Result<bool, String> {
     let sources = Sources::of_head()?;
+    run.results_log().prepend(&recorded_results()?);
     let mut passed = true;
     for part in all_parts().filter(|part| options.selects(part)) {
         let units = units(&sources, part);

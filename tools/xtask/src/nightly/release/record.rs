@@ -37,8 +37,8 @@ struct UnitResult<'r> {
     state: UnitState,
     /// The last result for the current sources, or else for any.
     line: Option<&'r Line>,
-    /// The number of failures on the current sources.
-    failures: usize,
+    /// The failures on the current sources.
+    failures: Vec<&'r Line>,
 }
 
 /// A check with the results of its units.
@@ -57,7 +57,7 @@ impl<'r> Check<'r> {
                 None if all.is_empty() => UnitState::NotRun,
                 None => UnitState::Stale,
             };
-            let failures = current.iter().filter(|line| line.outcome == Outcome::Failed).count();
+            let failures = current.iter().copied().filter(|line| line.outcome == Outcome::Failed).collect();
             UnitResult { state, line: current.last().or(all.last()).copied(), failures }
         };
         Self { part, units: units.iter().map(result).collect() }
@@ -104,8 +104,8 @@ impl<'r> Check<'r> {
             let name = if self.units.len() > 1 { format!("`{}`", line.unit) } else { "It".to_owned() };
             if outcome == Outcome::Failed {
                 notes.push(format!("{name} failed"));
-            } else if unit.failures > 0 {
-                notes.push(format!("{name} needed {} attempts", unit.failures + 1));
+            } else if !unit.failures.is_empty() {
+                notes.push(format!("{name} needed {} attempts", unit.failures.len() + 1));
             }
             for notable in line.printed.lines().filter(|line| self.part.is_notable(line)) {
                 let note = Vec::from_iter(notable.split_whitespace()).join(" ").replace('|', "\\|");
@@ -115,6 +115,19 @@ impl<'r> Check<'r> {
             }
         }
         notes
+    }
+
+    /// Returns the results from which another checkout can derive the same row, as JSON lines.
+    pub fn results(&self) -> String {
+        let mut text = String::new();
+        for unit in &self.units {
+            let last = unit.line.filter(|_| unit.state != UnitState::Ended(Outcome::Failed));
+            for line in unit.failures.iter().copied().chain(last) {
+                let notable = Vec::from_iter(line.printed.lines().filter(|it| self.part.is_notable(it)));
+                let _ = writeln!(text, "{}", Line { printed: notable.join("\n"), ..line.clone() }.print());
+            }
+        }
+        text
     }
 
     fn row(&self) -> String {
@@ -198,10 +211,10 @@ mod tests {
             };
             results.add(line).expect("written");
         }
-        let check = |names: &[&str]| {
-            let units = names.iter().map(|name| Unit { name: (*name).to_owned(), key: "new".to_owned() });
-            Check::new(&PART, &Vec::from_iter(units), &results)
+        let units = |names: &[&str]| {
+            Vec::from_iter(names.iter().map(|name| Unit { name: (*name).to_owned(), key: "new".to_owned() }))
         };
+        let check = |names: &[&str]| Check::new(&PART, &units(names), &results);
         let names = ["repeated", "stale", "broken", "skipped", "missing"];
         assert_eq!(names.map(|name| check(&[name]).has_passed()), [true, false, false, false, false]);
         assert_eq!(names.map(|name| check(&[name]).has_failed()), [false, false, true, false, false]);
@@ -211,6 +224,14 @@ mod tests {
             "| drill | 1 passed, 1 FAILED, 1 skipped, 1 stale, 1 not run | new-commit, old-commit | 2027-01-05 | \
              `repeated` needed 2 attempts. lost 0. `broken` failed. SPDK: SKIPPED, absent |\n"
         );
+
+        let (row, recorded) = (check(&names).row(), check(&names).results());
+        let other_folder = Scratch::new().expect("a folder");
+        let mut other = ResultsLog::open(&other_folder.path().join("day")).expect("a folder");
+        for log in [&mut other, &mut results] {
+            log.prepend(&recorded);
+            assert_eq!(Check::new(&PART, &units(&names), log).row(), row);
+        }
     }
 
     #[test]
