@@ -11,7 +11,7 @@ pub enum OnFull {
     /// Events are dropped, and `stria:EventsLost` says so.
     #[default]
     Drop,
-    /// Writes other than deletions are refused.
+    /// Changes are refused, including deletions, so that none loses its event.
     Block,
 }
 

@@ -179,6 +179,9 @@ pub struct LifecyclePass<'a, E: Env, B> {
     pub day_ms: u64,
 }
 
+/// The time that a pass gives a full notification queue to drain, in nanoseconds.
+const FULL_QUEUE_WAIT_NS: u64 = 1_000_000_000;
+
 /// The first failure of a pass. A failure of one version does not keep the others from their turn.
 #[derive(Default)]
 struct FirstFailure(Cell<Option<EngineError>>);
@@ -186,10 +189,17 @@ struct FirstFailure(Cell<Option<EngineError>>);
 impl FirstFailure {
     /// Other errors are expected: a client has changed the version first, or a lock protects it.
     fn record(&self, outcome: Result<(), EngineError>) {
-        use EngineError::{OverBudget, Store, Unreachable, WrongShard};
-        if let Err(error @ (Store(_) | OverBudget | WrongShard | Unreachable)) = outcome {
+        use EngineError::{OutboxFull, OverBudget, Store, Unreachable, WrongShard};
+        if let Err(error @ (Store(_) | OutboxFull | OverBudget | WrongShard | Unreachable)) = outcome {
             self.0.set(self.0.take().or(Some(error)));
         }
+    }
+
+    fn has_occurred(&self) -> bool {
+        let failure = self.0.take();
+        let has_occurred = failure.is_some();
+        self.0.set(failure);
+        has_occurred
     }
 }
 
@@ -234,11 +244,34 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
                 classifier.end(&mut listed);
             }
             listed.retain(|listed| self.evaluate(listed, None) != Verdict::Keep);
-            let results = join_all(listed.iter().map(|listed| self.apply_rules(listed))).await;
-            results.into_iter().for_each(|outcome| failure.record(outcome));
+            self.apply_to_page(listed, failure).await;
             if after.is_none() {
                 return Ok(());
             }
+        }
+    }
+
+    /// Applies the rules to the versions of a page. Those that a blocking queue refuses wait while
+    /// that queue drains. If it does not, the pass fails without further waits, and is repeated.
+    async fn apply_to_page(&self, mut listed: Vec<ListedVersion>, failure: &FirstFailure) {
+        let mut has_waited = false;
+        loop {
+            let results = join_all(listed.iter().map(|listed| self.apply_rules(listed))).await;
+            let (tried, mut refused) = (listed.len(), Vec::new());
+            for (version, outcome) in listed.into_iter().zip(results) {
+                match outcome {
+                    Err(EngineError::OutboxFull) => refused.push(version),
+                    outcome => failure.record(outcome),
+                }
+            }
+            if refused.is_empty() {
+                return;
+            }
+            if failure.has_occurred() || has_waited && refused.len() == tried {
+                return failure.record(Err(EngineError::OutboxFull));
+            }
+            self.scan.sleep(FULL_QUEUE_WAIT_NS).await;
+            (listed, has_waited) = (refused, true);
         }
     }
 

@@ -51,6 +51,11 @@ impl<'a, E: Env> BucketScan<'a, E> {
         (self.guard)()
     }
 
+    /// Pauses the scan for `ns` nanoseconds.
+    pub(crate) async fn sleep(&self, ns: u64) {
+        self.gateway.env().sleep(ns).await;
+    }
+
     /// Runs a call on the PG's primary.
     pub(crate) async fn call<T, O>(&self, call: O) -> Result<T, EngineError>
     where

@@ -102,7 +102,7 @@ pub struct AddArgs {
     /// Also trust the certificates in this PEM file
     #[arg(long, value_name = "FILE")]
     ca_file: Option<String>,
-    /// When a queue is full, drop events and report the gap, or block writes
+    /// When a queue is full, drop events and report the gap, or block writes and deletions
     #[arg(long, value_name = "POLICY", default_value = "drop", value_parser = ["drop", "block"])]
     on_full: String,
     /// Let all accounts use the remote (operator only)

@@ -242,17 +242,36 @@ fn a_full_queue_reports_its_gap() {
     while hook.next().summary() != "ObjectCreated:Put later" {}
 }
 
+/// Deletions and expirations used to go ahead, and lost their events.
 #[test]
-fn a_full_queue_can_block_writes_but_never_deletes() {
+fn a_full_queue_can_block_all_changes_and_then_loses_no_event() {
     let (store, hook) = start(&["--outbox-limit", "100"], "--on-full block");
+    store.ok(notification(
+        "docs",
+        &[("hook", &format!("{ALL_WRITES}<Event>s3:LifecycleExpiration:*</Event>"))],
+    ));
     store.run("remote pause hook");
-    let accepted = (0..300).take_while(|_| store.send(put("/docs/k", "")).status == 200).count();
-    store.send(put("/docs/k", "")).expect_error(503, "SlowDown");
-    store.ok(delete("/docs/k"));
+    let version = store.version_of(put("/docs/k", ""));
+    let accepted = 1 + (0..300).take_while(|_| store.send(put("/docs/k", "")).status == 200).count();
+    let delete_version = delete(&format!("/docs/k?versionId={version}"));
+    for change in [put("/docs/k", ""), delete("/docs/k"), delete_version.clone()] {
+        store.send(change).expect_error(503, "SlowDown");
+    }
+    let expiry = "<LifecycleConfiguration><Rule><Filter/><Status>Enabled</Status><Expiration>\
+        <Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>";
+    store.ok(stria_harness::store::document("/docs?lifecycle", expiry));
+    let pass = store.send(post("/-/v1/tiering/docs/run", ""));
+    assert_eq!(pass.status, 503, "{}", pass.text());
+    store.ok(get("/docs/k"));
+
     store.run("remote resume hook");
+    wait_for("the expiration", || (store.send(get("/docs/k")).status == 404).then_some(()));
     store.drain();
-    assert_eq!(summaries(&hook).iter().filter(|event| *event == "ObjectCreated:Put k").count(), accepted);
-    store.ok(put("/docs/k", ""));
+    store.ok(delete_version);
+    store.drain();
+    let mut expected = vec!["ObjectCreated:Put k"; accepted];
+    expected.extend(["LifecycleExpiration:DeleteMarkerCreated k", "ObjectRemoved:Delete k"]);
+    assert_eq!(summaries(&hook), expected);
 }
 
 #[test]

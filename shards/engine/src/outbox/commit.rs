@@ -197,14 +197,6 @@ impl<'a> ObjectChange<'a> {
         let is_removal = matches!(self.kind, ChangeKind::Removed(_));
         assert!(!is_removal || self.meta.lock.hold != Some(true), "a version under a legal hold is removed");
     }
-
-    /// Whether the change may be refused because a queue is full.
-    fn may_block(&self) -> bool {
-        let is_deletion = matches!(self.kind, ChangeKind::Removed(_) | ChangeKind::ReplicaRemoved(_));
-        !is_deletion
-            && !self.meta.is_delete_marker
-            && !matches!(self.kind, ChangeKind::ReplicationEnded { .. })
-    }
 }
 
 /// The rows that the outbox adds to one record.
@@ -216,6 +208,8 @@ pub(crate) struct JobBatch {
     pub(crate) watched: Vec<(BucketId, ObjectEvent)>,
     /// Whether the jobs are added even to a full queue, because the caller bounds their number.
     pub(crate) ignores_limit: bool,
+    /// The blocking queues that have admitted the record's jobs, and so never get a gap instead.
+    pub(crate) admitted: Vec<QueueId>,
 }
 
 impl JobBatch {
@@ -391,10 +385,8 @@ impl<E: Env> Engine<E> {
         // A record needs at least one row, and a full queue that has its gap takes none.
         batch.jobs.retain(|(queue, _)| {
             queue.kind == QueueKind::Event
-                && matches!(
-                    self.queues().admission(locator.pg, *queue),
-                    Admission::Open | Admission::NeedsGap
-                )
+                && (batch.admitted.contains(queue)
+                    || self.queues().admission(locator.pg, *queue) != Admission::Covered)
         });
         (!batch.jobs.is_empty()).then(|| self.commit_jobs(locator.pg, Vec::new(), batch)).transpose()
     }
@@ -405,6 +397,21 @@ impl<E: Env> Engine<E> {
             Ok(())
         } else {
             Err(EngineError::OutboxFull)
+        }
+    }
+
+    /// Fails with `OutboxFull` unless the blocking `queue` takes the event of `change`.
+    fn check_blocking_queue(&self, queue: QueueId, change: &ObjectChange<'_>) -> Result<(), EngineError> {
+        let pg = change.locator.pg;
+        match change.kind {
+            // The failed job stays in its own queue, whose limit therefore bounds these events.
+            ChangeKind::ReplicationEnded { .. } => Ok(()),
+            ChangeKind::Removed(_) | ChangeKind::ReplicaRemoved(_)
+                if self.queues().has_reserve(pg, queue) =>
+            {
+                Ok(())
+            }
+            _ => self.check_queue_is_open(pg, queue),
         }
     }
 
@@ -426,12 +433,13 @@ impl<E: Env> Engine<E> {
         let mut add = |destination: Destination, rule: &str, is_minio| {
             let queue = destination.queue(bucket);
             let event = if is_minio { event.clone().with_metadata(change.meta) } else { event.clone() };
-            batch.push(queue, Job::of_event(rules, destination, rule, is_minio, event));
+            batch.jobs.push((queue, Job::of_event(rules, destination, rule, is_minio, event)));
         };
         for (target, rule) in rules.notifications_of(event.name, &event.key) {
             let destination = Destination::Remote(target.remote);
-            if target.blocks_when_full && change.may_block() {
-                self.check_queue_is_open(change.locator.pg, destination.queue(bucket))?;
+            if target.blocks_when_full {
+                self.check_blocking_queue(destination.queue(bucket), change)?;
+                batch.admitted.push(destination.queue(bucket));
             }
             add(destination, &rule.id, rule.is_minio);
         }
@@ -449,7 +457,7 @@ impl<E: Env> Engine<E> {
         mut changes: Vec<Change>,
         batch: JobBatch,
     ) -> Result<ChangeCommit<'_, E>, EngineError> {
-        let JobBatch { jobs, mut new_rows, watched, ignores_limit } = batch;
+        let JobBatch { jobs, mut new_rows, watched, ignores_limit, admitted } = batch;
         if jobs.is_empty() && new_rows.is_empty() && watched.is_empty() {
             return Ok(ChangeCommit { commit: self.commit_with_layout(pg, changes)?, effects: None });
         }
@@ -457,7 +465,8 @@ impl<E: Env> Engine<E> {
         let pg_seq = store.last_record(pg) + 1;
         let (mut added, mut dropped) = (Vec::<(QueueId, JobOrder, Job)>::new(), Vec::new());
         for (index, (queue, job)) in (1..).zip(jobs) {
-            let admission = if ignores_limit { Admission::Open } else { self.queues().admission(pg, queue) };
+            let is_admitted = ignores_limit || admitted.contains(&queue);
+            let admission = if is_admitted { Admission::Open } else { self.queues().admission(pg, queue) };
             if admission == Admission::Open {
                 added.push((queue, JobOrder { pg_seq, index }, job));
                 continue;

@@ -10,7 +10,8 @@
 //!
 //! A full queue gets one *gap* job and nothing more until it has drained to 90 %. The gap of a
 //! notification queue is delivered as an event of its own, and that of a replication queue starts a
-//! scan for the versions that are still pending. Deletions are never refused for a backlog.
+//! scan for the versions that are still pending. A *blocking* notification queue never gets a gap,
+//! but refuses the change instead.
 //!
 //! Everything here runs on the PG's owner shard.
 

@@ -34,6 +34,11 @@ pub(crate) const JOB_BYTES: u64 = 512;
 const ROW_OVERHEAD_BYTES: u64 = 128;
 /// The outbox of a shard may take one part in this many of its volumes.
 const VOLUME_SHARE: u64 = 20;
+/// On a full volume, the events of deletions may take one part in this many of it. The store
+/// reserves at least eight times as much for deletions and compaction.
+const RESERVE_SHARE: u64 = 1024;
+/// The upper limit of that share, in bytes.
+const RESERVE_BYTES_MAX: u64 = 4 << 20;
 /// The time between two checks whether a PG's rows can be counted, in nanoseconds.
 const COMMIT_POLL_NS: u64 = 10_000_000;
 
@@ -267,6 +272,24 @@ impl<'a, E: Env> Queues<'a, E> {
             (true, false) => Admission::NeedsGap,
             (true, true) => Admission::Covered,
         }
+    }
+
+    /// Whether the shard has space only for deletions, and one PG's part of the blocking `queue`
+    /// takes the event of one all the same.
+    ///
+    /// The parts that have rows share a small reserve equally, and an empty part takes one record.
+    /// Deletions thus proceed as fast as their own events are delivered, whatever other queues do.
+    pub(super) fn has_reserve(self, pg: PgId, queue: QueueId) -> bool {
+        let (store, outbox) = (&self.engine.0.store, &self.engine.0.outbox);
+        if store.space_level() >= SpaceLevel::Rows {
+            return false;
+        }
+        let size = |part: &QueueState| (part.stats.pending + part.stats.failed, part.job_bytes_max());
+        let Some((rows, row_bytes)) = self.pg_queues(pg).queues.get(&queue).map(size) else { return true };
+        let volume_bytes = store.volume_usage().first().map_or(0, |usage| usage.total_bytes);
+        let reserve_bytes = (volume_bytes / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
+        let parts: usize = outbox.pgs.borrow().values().map(|state| state.queues.len()).sum();
+        rows < self.queue_rows_max(queue) && rows * row_bytes < reserve_bytes / parts as u64
     }
 
     /// The number of jobs that one PG's part of `queue` takes before it is full.

@@ -42,6 +42,7 @@ const BACKOFF_SECONDS: u64 = 70;
 #[derive(Clone)]
 struct Subject {
     machine: Machine,
+    drive: drive::Drive,
     engine: Engine<SimEnv>,
     receiver: Rc<SimReceiver>,
 }
@@ -53,6 +54,11 @@ fn locator(key: u64) -> ObjectLocator {
 fn notifying(remotes: &[u64]) -> BucketRules {
     let notifications = remotes.iter().copied().map(notification_target).collect();
     BucketRules { pgs: 1, notifications, ..BucketRules::default() }
+}
+
+fn blocking() -> BucketRules {
+    let notifications = vec![NotificationTarget { blocks_when_full: true, ..notification_target(1) }];
+    BucketRules { notifications, ..notifying(&[]) }
 }
 
 fn replicating(destinations: Vec<Destination>) -> BucketRules {
@@ -74,12 +80,12 @@ impl Subject {
     }
 
     fn start(machine: Machine, config: StoreConfig, rules: BucketRules, queue_rows_max: u64) -> Self {
-        let router =
-            run(&machine, drive::open(machine.clone(), config)).expect("it starts").routers.remove(0);
+        let drive = run(&machine, drive::open(machine.clone(), config)).expect("it starts");
+        let router = drive.routers[0].clone();
         let config = OutboxConfig { queue_rows_max, ..OutboxConfig::default() };
         let receiver = SimReceiver::new(&machine.world, rules_of(BUCKET, rules), config);
         receiver.attach(&router);
-        Self { machine, engine: router.engine().clone(), receiver }
+        Self { machine, drive, engine: router.engine().clone(), receiver }
     }
 
     fn call<O: Operation + 'static>(&self, call: O) -> O::Output {
@@ -113,9 +119,12 @@ impl Subject {
         keys.for_each(|key| self.put(key, 10).expect("there is room"));
     }
 
+    fn try_delete(&self, key: u64) -> Result<(), EngineError> {
+        self.call(DeleteObject { locator: locator(key), condition: WriteCondition::Always }).map(drop)
+    }
+
     fn delete(&self, key: u64) {
-        self.call(DeleteObject { locator: locator(key), condition: WriteCondition::Always })
-            .expect("it is never refused");
+        self.try_delete(key).expect("it is not refused");
     }
 
     fn versions(&self, key: u64) -> Vec<ObjectMeta> {
@@ -157,17 +166,50 @@ fn a_full_queue_gets_only_gaps_and_takes_jobs_again_once_it_has_drained() {
     assert_eq!(subject.received(), [None, None, Some(0), Some(1), Some(2), Some(100)]);
 }
 
+/// Deletions used to succeed, and a gap took the place of their events.
 #[test]
-fn a_blocking_queue_refuses_writes_but_not_deletions() {
-    let notifications = vec![NotificationTarget { blocks_when_full: true, ..notification_target(1) }];
-    let subject = Subject::new(20, BucketRules { notifications, ..notifying(&[]) }, 2);
+fn a_full_blocking_queue_refuses_writes_and_deletions() {
+    let subject = Subject::new(20, blocking(), 2);
     subject.receiver.set_down(true);
     subject.put_all(0..2);
     assert!(matches!(subject.put(2, 10), Err(EngineError::OutboxFull)));
-    subject.delete(0);
+    assert!(matches!(subject.try_delete(0), Err(EngineError::OutboxFull)));
     subject.receiver.set_down(false);
     subject.wait(BACKOFF_SECONDS);
-    assert_eq!(subject.received(), [None, Some(0), Some(1)]);
+    subject.delete(0);
+    subject.wait(1);
+    assert_eq!(subject.received(), [Some(0), Some(0), Some(1)]);
+}
+
+#[test]
+fn a_full_volume_is_emptied_without_losing_an_event_of_a_blocking_queue() {
+    let subject = Subject::new(8, blocking(), u64::MAX / 10);
+    let mut count = 0;
+    for bytes in [30_000, 0] {
+        count += (count..).take_while(|key| subject.put(*key, bytes).is_ok()).count() as u64;
+    }
+    subject.wait(BACKOFF_SECONDS);
+    assert!(subject.engine.store().space_level() < SpaceLevel::Rows);
+    subject.receiver.received.take();
+
+    // The reserve is bounded. The newest objects are empty, so their deletion frees nothing.
+    subject.receiver.set_down(true);
+    let is_refused = |key: &u64| matches!(subject.try_delete(*key), Err(EngineError::OutboxFull));
+    let refused = (0..count).rev().take(100).find(is_refused).expect("the reserve is used up");
+    assert!(refused < count - 2, "the reserve takes several events");
+    assert_eq!(subject.rows(), (count - 1 - refused, 0));
+
+    subject.receiver.set_down(false);
+    subject.wait(BACKOFF_SECONDS);
+    for key in (0..=refused).rev() {
+        let mut attempts = (0..10).map(|_| subject.try_delete(key).inspect_err(|_| subject.wait(1)));
+        assert!(attempts.any(|outcome| outcome.is_ok()), "key {key} of {count}");
+    }
+    subject.wait(BACKOFF_SECONDS);
+    assert_eq!(subject.received(), Vec::from_iter((0..count).map(Some)));
+    let drive = subject.drive.clone();
+    run(&subject.machine, async move { drive.run_maintenance().await }).expect("no faults");
+    subject.put_all(0..1);
 }
 
 #[test]
