@@ -23,6 +23,7 @@ mod minio;
 mod option_row;
 mod resolve;
 mod select;
+mod server_log;
 mod services;
 pub mod setup;
 mod store;
@@ -43,6 +44,7 @@ pub use markdown::markdown;
 pub use minio::server_command;
 pub use resolve::{ConfigError, flags_command, from_copies_flag, load, load_selected, load_server, resolve};
 pub use select::SelectConfig;
+pub use server_log::{LogLevels, ServerLogFile};
 pub use services::ServicesConfig;
 use stria_base::{Credentials, Secret, units::print_size};
 use stria_iam::Network;
@@ -109,21 +111,6 @@ pub enum FlushMethod {
     Fdatasync,
     /// The frame is written with RWF_DSYNC (FUA where the device has it), and needs no flush.
     Dsync,
-}
-
-/// The lowest severity of messages that are logged (option `log-level`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogLevel {
-    /// Only errors, which need the operator's attention.
-    Error,
-    /// Also warnings: problems that the server can tolerate.
-    Warn,
-    /// Also normal events that are of interest to an operator.
-    Info,
-    /// Also messages for developers.
-    Debug,
-    /// Also routine steps, such as each run of a background job.
-    Trace,
 }
 
 /// The values of all options, parsed and checked.
@@ -244,8 +231,6 @@ pub struct Config {
     pub scrub_share: u32,
     /// One in this many acknowledged writes is read back from the drive; 0 disables this.
     pub scrub_readback: u64,
-    /// The lowest severity of messages that are logged.
-    pub log_level: LogLevel,
     /// The limits of S3 Select.
     pub select: SelectConfig,
     /// Options for metrics and request logs.

@@ -13,7 +13,7 @@ use stria_base::{Secret, units::print_size};
 use stria_iam::Network;
 
 use super::{
-    Config, FlushMethod, IoBackend, LogLevel, Sync, drives,
+    Config, FlushMethod, IoBackend, Sync, drives,
     environment::{self, Environment},
     file, identity, machine, minio,
     setup::Setup,
@@ -416,9 +416,6 @@ impl Config {
     }
 }
 
-const LOG_LEVELS: [LogLevel; 5] =
-    [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug, LogLevel::Trace];
-
 /// Returns the paths of the S3 port's certificate and key.
 fn tls_files(read: &Reader<'_>) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
     match ["tls-cert", "tls-key"].map(|name| read.text(name).map(|(path, _)| PathBuf::from(path))) {
@@ -497,7 +494,6 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         scrub_shallow_period_s: read.duration("scrub-shallow-period")?,
         scrub_share: read.count("scrub-share")? as u32,
         scrub_readback: read.count("scrub-readback")?,
-        log_level: LOG_LEVELS[read.choice("log-level")?.unwrap_or(2)],
         telemetry: telemetry::read(&read)?,
         services: super::services::read(&read)?,
         cluster,

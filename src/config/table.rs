@@ -633,14 +633,32 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
             "Root secret key; prefer the environment variable, because flags are visible in the process list",
         )
     },
-    row(
-        "log-level",
-        "LEVEL",
-        Kind::Choice(&["error", "warn", "info", "debug", "trace"]),
-        "info",
-        "Minimum severity of log messages",
-    ),
+    OptionRow {
+        alias: "RUST_LOG",
+        ..row(
+            "log-level",
+            "LEVELS",
+            Kind::Text,
+            "info",
+            "Minimum severity of log messages: off, error, warn, info, debug or trace, and MODULE=LEVEL for single modules, as in warn,stria_pg=debug",
+        )
+    },
     row("log-format", "FORMAT", Kind::Choice(&["text", "json"]), "text", "Format of log messages"),
+    row(
+        "log-file",
+        "FILE",
+        Kind::Path,
+        "",
+        "Write log messages to this file instead of standard error; SIGHUP reopens the file",
+    ),
+    row(
+        "log-max-size",
+        "SIZE",
+        Kind::Size { min: 4096, max: 1 << 50 },
+        "100M",
+        "Rotate the log file to FILE.1 at this size",
+    ),
+    row("log-keep", "N", Kind::Count { min: 0, max: 10_000 }, "5", "Number of rotated log files to keep"),
     row(
         "request-log",
         "FILE",

@@ -6,7 +6,10 @@ use hyper::http::{HeaderName, HeaderValue, Uri};
 use stria_api::histogram::HISTOGRAM_BOUNDS_MAX;
 use stria_base::Secret;
 
-use super::resolve::{ConfigError, Reader};
+use super::{
+    resolve::{ConfigError, Reader},
+    server_log::{self, LogLevels, ServerLogFile},
+};
 
 /// Options for metrics, logs and traces.
 #[derive(Clone, Debug)]
@@ -27,6 +30,10 @@ pub struct TelemetryConfig {
     pub audit_log: Option<AuditLog>,
     /// The format of the server log.
     pub log_format: Format,
+    /// The levels of the server log.
+    pub log_levels: LogLevels,
+    /// The file of the server log; `None` for standard error.
+    pub log_file: Option<ServerLogFile>,
     /// Whether requests are counted for each bucket.
     pub bucket_metrics: bool,
     /// The upper bounds of the latency histograms, in microseconds; empty for the default ones.
@@ -73,6 +80,8 @@ pub(super) fn read(read: &Reader<'_>) -> Result<TelemetryConfig, ConfigError> {
         metrics_public: read.bool("metrics-public")?,
         cluster_name: read.text("cluster-name").map(|(name, _)| name).unwrap_or_default(),
         log_format: [Format::Text, Format::Json][read.choice("log-format")?.unwrap_or(0)],
+        log_levels: server_log::levels(read)?,
+        log_file: server_log::file(read)?,
         bucket_metrics: read.bool("bucket-metrics")?,
         histogram_bounds_us: histogram_bounds_us(read)?,
         traces: traces(read)?,

@@ -391,8 +391,32 @@ fn encryption_is_configured_by_a_nested_table_or_its_variables() {
 #[test]
 fn every_log_level_is_accepted() {
     for name in ["error", "warn", "info", "debug", "trace"] {
-        let level = from(&["--log-level", name], &[]).expect("resolves").log_level;
-        assert_eq!(format!("{level:?}").to_lowercase(), name);
+        let levels = from(&["--log-level", name], &[]).expect("resolves").telemetry.log_levels;
+        assert_eq!(levels.default.to_string(), name);
+    }
+}
+
+#[test]
+fn rust_log_sets_levels_per_module_unless_the_option_is_given() {
+    let levels = |flags: &[&str], env: &[(&str, &str)]| {
+        let LogLevels { default, modules } = from(flags, env).expect("resolves").telemetry.log_levels;
+        let modules = modules.iter().map(|(module, level)| format!(" {module}={level}"));
+        default.to_string() + &String::from_iter(modules)
+    };
+    let rust_log = ("RUST_LOG", "stria-pg::recovery=DEBUG, stria_meta,openraft=off,");
+    assert_eq!(levels(&[], &[rust_log]), "info stria_pg::recovery=debug stria_meta=trace openraft=off");
+    assert_eq!(levels(&[], &[rust_log, ("STRIA_LOG_LEVEL", "warn")]), "warn");
+    assert_eq!(levels(&["--log-level", "stria=debug,error"], &[rust_log]), "error stria=debug");
+    for bad in ["inof", "stria_pg=loud", "=info", "stria[span]=info", "info/regex", "a=b=info"] {
+        let error = from(&[], &[("RUST_LOG", &format!("warn,{bad}"))]).expect_err(bad).to_string();
+        assert!(error.contains("(from RUST_LOG)") && error.contains(&format!("hint: '{bad}' is")), "{error}");
+    }
+}
+
+#[test]
+fn log_file_options_that_cannot_work_are_refused() {
+    for flags in [&["--log-keep", "1"][..], &["--log-file", "a", "--audit-log", "a"]] {
+        assert!(matches!(from(flags, &[]), Err(ConfigError::Value { .. })), "{flags:?}");
     }
 }
 

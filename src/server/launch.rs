@@ -3,13 +3,8 @@
 use std::io::{IsTerminal, Write};
 
 use stria_api::histogram::Histogram;
-use stria_config::{Config, Format, LogLevel};
-use stria_gateway::telemetry::logs::{EscapingWriter, JsonFormat, TextFormat};
-use tracing_subscriber::{
-    filter::{LevelFilter, Targets},
-    layer::SubscriberExt,
-    util::SubscriberInitExt,
-};
+use stria_config::{Config, Format};
+use stria_gateway::telemetry::logs::{end_server_log, start_server_log};
 
 use crate::drives;
 
@@ -21,15 +16,20 @@ const EXIT_CONFIG: u8 = 78;
 pub fn run(config: Config) -> ! {
     let status = serve(config);
     stria_nvme::spdk::detach_all();
+    end_server_log();
     stria_runtime::exit_without_handlers(status)
 }
 
 /// Runs the host, reports its error, and returns the exit status.
 fn serve(config: Config) -> u8 {
     let is_json = config.telemetry.log_format == Format::Json;
-    start_log(config.log_level, is_json);
+    if let Err(error) = start_server_log(&config.telemetry) {
+        report_failure(&error.to_string(), is_json, false);
+        return EXIT_CONFIG;
+    }
+    let has_file = config.telemetry.log_file.is_some();
     Histogram::configure(&config.telemetry.histogram_bounds_us);
-    abort_on_panic();
+    abort_on_panic(has_file);
     config.notes.iter().for_each(|note| tracing::warn!("{note}"));
     if let Some(cluster) = &config.cluster {
         if let Some(name) = &cluster.name {
@@ -50,12 +50,18 @@ fn serve(config: Config) -> u8 {
         () => show,
     };
     let Err(error) = drives::serve(config, &mut say) else { return 0 };
-    if is_json {
-        tracing::error!("{}", error.to_string().replace('\n', "; "));
-    } else {
+    report_failure(&error.to_string(), is_json, has_file);
+    if error.is_permanent() { EXIT_CONFIG } else { 1 }
+}
+
+/// Reports the error that ends the server on standard error, and in the log file if there is one.
+fn report_failure(error: &str, is_json: bool, has_file: bool) {
+    if is_json || has_file {
+        tracing::error!("{}", error.replace('\n', "; "));
+    }
+    if !is_json || has_file {
         complain(&format!("error: {error}"));
     }
-    if error.is_permanent() { EXIT_CONFIG } else { 1 }
 }
 
 /// Prints a line. Ignores a closed standard output, which must not stop the server.
@@ -75,37 +81,17 @@ fn complain(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-fn start_log(level: LogLevel, is_json: bool) {
-    let level = match level {
-        LogLevel::Error => tracing::Level::ERROR,
-        LogLevel::Warn => tracing::Level::WARN,
-        LogLevel::Info => tracing::Level::INFO,
-        LogLevel::Debug => tracing::Level::DEBUG,
-        LogLevel::Trace => tracing::Level::TRACE,
-    };
-    // openraft logs every election and unreachable drive. The cluster code logs what an operator
-    // needs. The trace events of other libraries may contain messages with credentials.
-    let shown = Targets::new()
-        .with_default(level.min(tracing::Level::DEBUG))
-        .with_target("stria", level)
-        .with_target("openraft", LevelFilter::OFF);
-    // The report of a failed write would go to standard error too, and panic if that is closed.
-    let log = tracing_subscriber::fmt().log_internal_errors(false).with_max_level(level);
-    if is_json {
-        let log = log.event_format(JsonFormat).with_writer(std::io::stderr);
-        return log.finish().with(shown).init();
-    }
-    let log = log.event_format(TextFormat).with_writer(|| EscapingWriter(std::io::stderr()));
-    log.finish().with(shown).init();
-}
-
 /// Aborts the process when a core panics, because the other cores would wait for it forever.
-/// The panic of a shard is recorded on its drive first.
-fn abort_on_panic() {
+/// The panic of a shard is recorded on its drive first, and any panic in the log file.
+fn abort_on_panic(has_log_file: bool) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
         crate::serve::panics::record_for_running_shard();
+        if has_log_file {
+            tracing::error!(thread = std::thread::current().name(), "{panic}");
+            end_server_log();
+        }
         std::process::abort();
     }));
 }

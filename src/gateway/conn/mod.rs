@@ -56,7 +56,7 @@ use self::{
 use crate::{
     context::{CoreState, connections::ConnectionCount},
     telemetry::{
-        logs::Entry,
+        logs::{Entry, with_request_id},
         metrics::{STATUS_CLIENT_CLOSED, Served},
     },
 };
@@ -255,7 +255,8 @@ async fn respond<H: Handler>(
 ) -> Next {
     let error = match head {
         Ok(head) if H::is_health_check(state, head) || !is_late && may_serve(state, head).await => {
-            return serve_request(handler, state, input, head).await;
+            let id = state.env.random();
+            return with_request_id(id, pin!(serve_request(handler, state, input, head, id))).await;
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
         Ok(_) => {
@@ -329,7 +330,7 @@ pub(crate) fn too_many_requests() -> S3Error {
 
 /// Sends an error without calling the handler, and closes the connection.
 async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error, is_head: bool) -> Next {
-    let request_id = request_id(state);
+    let request_id = RequestId::new(state.env.random());
     let holder = &input.holder.clone();
     let to = ReplyTo {
         state,
@@ -353,9 +354,10 @@ async fn serve_request<H: Handler>(
     state: &Rc<CoreState>,
     input: &mut Input,
     head: &Head,
+    id: u64,
 ) -> Next {
     let _in_flight = state.counters.begin();
-    let request_id = request_id(state);
+    let request_id = RequestId::new(id);
     let keep = head.keep_alive() && !state.stopping.get();
     let mut after = if keep { Next::Request } else { Next::Close };
     let holder = &input.holder.clone();
@@ -468,6 +470,14 @@ fn record_request(record: &RequestRecord<'_>, input: &Input, status: u16, first_
         sent_bytes: input.sent_bytes,
     };
     to.state.counters.served(operation, &served);
+    if let Some(error) = error {
+        tracing::debug!(
+            operation = operation.map(Op::name),
+            status,
+            code = error.code.name(),
+            "request failed"
+        );
+    }
     if let Some(subject) = &to.subject {
         let (request_id, client, subject) = (to.request_id, input.peer(), &subject.borrow());
         let entry = Entry { request_id, client, head, operation, subject, error, served: &served };
@@ -575,15 +585,13 @@ fn error_reply(to: &ReplyTo<'_>, error: &S3Error, head: Option<&Head>, operation
 struct RequestId([u8; 16]);
 
 impl RequestId {
+    fn new(id: u64) -> Self {
+        Self(std::array::from_fn(|at| b"0123456789ABCDEF"[(id >> (60 - 4 * at) & 15) as usize]))
+    }
+
     fn text(&self) -> &str {
         std::str::from_utf8(&self.0).expect("hex digits are ASCII")
     }
-}
-
-fn request_id(state: &CoreState) -> RequestId {
-    let random = state.env.random();
-    let digit = |at: usize| b"0123456789ABCDEF"[(random >> (60 - 4 * at) & 15) as usize];
-    RequestId(std::array::from_fn(digit))
 }
 
 /// Makes the reader of a request's body.

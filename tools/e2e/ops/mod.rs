@@ -26,6 +26,7 @@ pub mod profile;
 pub mod repair;
 pub mod request_log;
 pub mod scrub;
+pub mod server_log;
 pub mod start_up;
 pub mod telemetry;
 pub mod top;

@@ -133,7 +133,8 @@ pub fn isolated_command(binary: &Path) -> Command {
     let binary = std::path::absolute(binary).expect("the working directory exists");
     let mut command = Command::new(&binary);
     command.current_dir(binary.parent().expect("a file in a folder"));
-    let is_setting = |name: &str| ["AWS_", "MINIO_", "STRIA_"].iter().any(|prefix| name.starts_with(prefix));
+    let is_setting =
+        |name: &str| ["AWS_", "MINIO_", "STRIA_", "RUST_LOG"].iter().any(|prefix| name.starts_with(prefix));
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_setting)) {
         command.env_remove(name);
     }

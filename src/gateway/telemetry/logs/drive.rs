@@ -16,7 +16,11 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
+use super::request_id::current_request_id;
+
 const DRIVE: &str = "drive";
+/// The target of a [`drive_span`], which the levels of modules must not disable.
+pub(super) const DRIVE_SPAN_TARGET: &str = module_path!();
 
 /// Returns a span whose events are about the drive at `path`. It is enabled at every log level.
 #[must_use]
@@ -58,6 +62,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'stat
         context.format_fields(out.by_ref(), event)?;
         if let Some(drive) = implied_drive(context, event) {
             write!(out, " {DRIVE}={drive}")?;
+        }
+        if let Some(id) = current_request_id() {
+            write!(out, " request_id={id}")?;
         }
         writeln!(out)
     }

@@ -16,7 +16,7 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-use super::{drive::implied_drive, escape::is_unsafe};
+use super::{drive::implied_drive, escape::is_unsafe, request_id::current_request_id};
 
 /// The format of `--log-format json`: `time`, `level`, `message` and the fields of the event.
 pub struct JsonFormat;
@@ -73,6 +73,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'stat
         event.record(&mut fields);
         if let Some(drive) = implied_drive(context, event) {
             write!(fields.0, ",\"drive\":{}", Value::from(drive))?;
+        }
+        if let Some(id) = current_request_id() {
+            write!(fields.0, ",\"request_id\":\"{id}\"")?;
         }
         // JSON allows some characters that a terminal would act on. They occur only in strings.
         for letter in fields.0.chars() {

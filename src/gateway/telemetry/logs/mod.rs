@@ -11,6 +11,8 @@ mod escape;
 mod file;
 mod json;
 mod line;
+mod request_id;
+mod server;
 mod subject;
 mod trace;
 mod writer;
@@ -27,10 +29,10 @@ pub use self::{
     access::ObjectAccess,
     changes::ChangeRecord,
     collector::Collector,
-    drive::{TextFormat, drive_span},
-    escape::EscapingWriter,
+    drive::drive_span,
     file::{LogFile, Output},
-    json::JsonFormat,
+    request_id::with_request_id,
+    server::{end_server_log, start_server_log},
     subject::{Subject, describe_parameters},
     writer::{Batch, Target, Writer},
 };
@@ -283,6 +285,7 @@ impl Logs {
             let exporter = Box::new(SpanExporter::new(traces, host_id));
             logs.writers.traces = Some((logs.add("trace export", Format::Json, exporter)?, traces.one_in));
         }
+        logs.writers.server = server::server_log_writer().cloned();
         logs.writers.counts_buckets = config.bucket_metrics;
         Ok(logs)
     }
@@ -313,6 +316,8 @@ pub struct Writers {
     pub audit: Option<Writer>,
     /// The export of spans, and the number of requests of which one is sampled.
     pub traces: Option<(Writer, u64)>,
+    /// The file of the server log, which outlives the other logs.
+    pub server: Option<Writer>,
     /// Whether requests are counted for each bucket, which needs their [`Subject`] like a log.
     pub counts_buckets: bool,
 }
@@ -354,6 +359,10 @@ impl Writers {
 
     /// The writers of all logs there are.
     pub fn all(&self) -> impl Iterator<Item = &Writer> {
+        self.of_requests().chain(&self.server)
+    }
+
+    fn of_requests(&self) -> impl Iterator<Item = &Writer> {
         [&self.requests, &self.audit]
             .into_iter()
             .flatten()
@@ -378,7 +387,7 @@ impl CoreLogs {
             requests: lines(&writers.requests),
             audit: lines(&writers.audit),
             traces: writers.traces.as_ref().map(|(writer, one_in)| (Lines::new(env, writer), *one_in)),
-            needs_subject: writers.counts_buckets || writers.all().next().is_some(),
+            needs_subject: writers.counts_buckets || writers.of_requests().next().is_some(),
         }
     }
 

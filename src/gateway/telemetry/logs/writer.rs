@@ -1,7 +1,7 @@
 //! A log's writer thread, and the bounded queue in front of it.
 //!
-//! The queue holds at most [`BATCHES_MAX`] batches, and senders never block. Cores hold
-//! [`Writer`]s; only the thread accesses the target.
+//! The queue of a log of requests holds at most [`BATCHES_MAX`] batches, and senders never block.
+//! Cores hold [`Writer`]s; only the thread accesses the target.
 
 use std::{
     io,
@@ -84,7 +84,17 @@ impl Writer {
         format: Format,
         target: Box<dyn Target>,
     ) -> io::Result<(Self, JoinHandle<()>)> {
-        let (queue, batches) = sync_channel(BATCHES_MAX);
+        Self::start_with_capacity(name, format, target, BATCHES_MAX)
+    }
+
+    /// Like [`Self::start`], with a queue of `batches_max` batches.
+    pub(super) fn start_with_capacity(
+        name: &'static str,
+        format: Format,
+        target: Box<dyn Target>,
+        batches_max: usize,
+    ) -> io::Result<(Self, JoinHandle<()>)> {
+        let (queue, batches) = sync_channel(batches_max);
         let state = Arc::<State>::default();
         let thread =
             Thread { name, target, batches, state: state.clone(), warned_at: None, dropped_reported: 0 };
