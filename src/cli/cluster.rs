@@ -35,7 +35,7 @@ pub fn render_status(status: &ClusterStatus) -> String {
     format!(
         "{}\n{}{}{}{}{}{}",
         summary_line(status),
-        redundancy(status),
+        render_raft(status) + &redundancy(status),
         render_erasure(&status.erasure, status.pgs_unevacuated)
             + &render_uncounted(status)
             + &render_backfills(status),
@@ -46,6 +46,14 @@ pub fn render_status(status: &ClusterStatus) -> String {
         affected(status),
         drive_table(&status.drives)
     )
+}
+
+/// Renders the term and the commit index, unless the drive has not taken part in an election yet.
+fn render_raft(status: &ClusterStatus) -> String {
+    match status.raft_term {
+        0 => String::new(),
+        term => format!("raft: term {term}, commit index {}\n", status.raft_commit_index),
+    }
 }
 
 /// Marks the path of a drive that is down if a running drive of its host has that path now. A

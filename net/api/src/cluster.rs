@@ -23,6 +23,12 @@ pub struct ClusterStatus {
     pub leader: Option<u16>,
     /// The Raft voters.
     pub voters: Vec<u16>,
+    /// The current Raft term of the reporting drive.
+    #[serde(default)]
+    pub raft_term: u64,
+    /// The index of the last Raft entry that the reporting drive knows to be committed.
+    #[serde(default)]
+    pub raft_commit_index: u64,
     /// Whether an operator has paused rebalancing. Failover still happens.
     pub is_rebalance_paused: bool,
     /// The operator's hold, if there is one.

@@ -18,6 +18,32 @@ fn wait_for_output(server: &Server, words: &[&str], expected: &str) {
 }
 
 #[test]
+#[ignore = "slow: an election"]
+fn the_raft_term_and_commit_index_follow_elections_and_changes() {
+    let hosts = Hosts::new();
+    let mut servers = Vec::from(hosts.start_three());
+    let status = |server: &Server| -> serde_json::Value {
+        serde_json::from_str(&cluster(server, &["status", "--json"])).unwrap()
+    };
+    let gauge = |server: &Server, name: &str| -> u64 {
+        let (page, start) = (admin(server.ports, "/metrics").text(), format!("stria_cluster_raft_{name} "));
+        page.lines().find_map(|line| line.strip_prefix(&start)).expect(name).parse().unwrap()
+    };
+    let before = wait_for("a leader", || Some(status(&servers[0])).filter(|it| it["leader"].is_u64()));
+    let (term, index) =
+        (before["raft_term"].as_u64().unwrap(), before["raft_commit_index"].as_u64().unwrap());
+    assert!(term > 0 && index > 0, "{before}");
+    put("/docs", "").send_to(servers[0].ports.s3).expect(200);
+    for server in &servers {
+        wait_for("a higher commit index", || (gauge(server, "commit_index") > index).then_some(()));
+    }
+    drop(servers.remove(before["leader"].as_u64().unwrap() as usize - 1));
+    wait_for("a higher term", || (gauge(&servers[0], "term") > term).then_some(()));
+    assert!(status(&servers[0])["raft_term"].as_u64().unwrap() > term);
+    expect_output(&servers[0], &["status"], "\nraft: term ");
+}
+
+#[test]
 #[ignore = "slow: backfills every PG"]
 fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     let hosts = Hosts::new();

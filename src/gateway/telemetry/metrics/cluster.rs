@@ -66,7 +66,11 @@ fn erasure(out: &mut Exposition, status: &ClusterStatus) {
     per_drive(out.gauge("stria_packs_inconsistent", help), |it| it.inconsistent_packs);
 }
 
-fn raft(out: &mut Exposition, applied: RaftPosition) {
+fn raft(out: &mut Exposition, status: &ClusterStatus, applied: RaftPosition) {
+    let help = "Current Raft term of the reporting host. It rises with every election.";
+    out.gauge("stria_cluster_raft_term", help).add(&[], status.raft_term);
+    let help = "Index of the last Raft entry that the reporting host knows to be committed.";
+    out.gauge("stria_cluster_raft_commit_index", help).add(&[], status.raft_commit_index);
     let help = "Index of the last committed Raft entry that the reporting host has applied.";
     out.gauge("stria_cluster_raft_applied_index", help).add(&[], applied.index);
     let help = "Term of the last committed Raft entry that the reporting host has applied.";
@@ -75,7 +79,7 @@ fn raft(out: &mut Exposition, applied: RaftPosition) {
 
 /// Appends the cluster-wide and per-drive gauges. `applied` is this host's Raft log position.
 pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPosition) {
-    raft(out, applied);
+    raft(out, status, applied);
     failures_tolerated(out, status);
     erasure(out, status);
     for (name, help, value) in [

@@ -64,7 +64,10 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
     let shared_hardware = cluster.hardware.shared(&map);
     let mut failures_tolerated = failures_tolerated(&map, &raft.voters, &stats);
     count_shared_hardware(&mut failures_tolerated, &shared_hardware);
+    let progress = cluster.raft.progress();
     ClusterStatus {
+        raft_term: progress.term,
+        raft_commit_index: progress.commit_index,
         hold: map.hold.map(super::hold::describe),
         pgs_to_backfill,
         recovery_percent: meter.percent(pgs_to_backfill),

@@ -61,6 +61,8 @@ pub(crate) struct RaftLog {
     appended: Rc<Cell<usize>>,
     /// This drive, if it must not [resume its leadership](RaftLog::without_leadership_of).
     restarted_voter: Option<DriveId>,
+    /// The highest index that this drive has learned to be committed since it started.
+    pub commit_index: Rc<Cell<u64>>,
 }
 
 /// Encodes a value as JSON, prefixed with its CRC32C.
@@ -143,7 +145,7 @@ fn decode_entries(records: &[TableRecord]) -> Result<Vec<Entry>, MetaStoreError>
 
 impl RaftLog {
     pub fn new(database: Arc<dyn Database>) -> Self {
-        Self { database, appended: Rc::default(), restarted_voter: None }
+        Self { database, appended: Rc::default(), restarted_voter: None, commit_index: Rc::default() }
     }
 
     /// Returns the log as openraft must see it when `voter` starts.
@@ -233,6 +235,12 @@ impl RaftLogStorage<RaftTypes> for RaftLog {
 
     async fn save_vote(&mut self, vote: &Vote<DriveId>) -> StorageResult<()> {
         self.write(&[put(VOTE_KEY, vote)]).await
+    }
+
+    /// Keeps the index only for reports. Raft learns it again after a restart.
+    async fn save_committed(&mut self, committed: Option<LogId<DriveId>>) -> StorageResult<()> {
+        self.commit_index.set(committed.map_or(0, |id| id.index));
+        Ok(())
     }
 
     async fn read_vote(&mut self) -> StorageResult<Option<Vote<DriveId>>> {

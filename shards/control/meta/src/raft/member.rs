@@ -45,6 +45,15 @@ pub(super) enum WorkerRequest {
     ReleaseLease(oneshot::Sender<()>),
 }
 
+/// The progress of Raft as one drive knows it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RaftProgress {
+    /// The current term. It rises with every election, even one that nobody wins.
+    pub term: u64,
+    /// The index of the last entry that is known to be committed.
+    pub commit_index: u64,
+}
+
 /// A handle to this drive's Raft instance. Clones talk to the same worker thread.
 #[derive(Clone)]
 pub struct RaftMember {
@@ -53,6 +62,7 @@ pub struct RaftMember {
     pub(super) status: watch::Receiver<RaftStatus>,
     pub(super) published: watch::Sender<u64>,
     pub(super) applied: watch::Sender<RaftPosition>,
+    pub(super) progress: watch::Sender<RaftProgress>,
     pub(super) local: LocalDrives,
     /// See [`Self::enable`].
     pub(super) is_enabled: watch::Sender<bool>,
@@ -165,8 +175,19 @@ impl RaftMember {
         let handle = RaftThread { local: local.clone(), proposer, stop: Some(stop), thread: None };
         let is_enabled = watch::Sender::new(false);
         let space = store.space();
-        let drive =
-            Self { requests, snapshots, status, published, applied, local, is_enabled, digests, space };
+        let progress = watch::Sender::default();
+        let drive = Self {
+            requests,
+            snapshots,
+            status,
+            published,
+            applied,
+            progress,
+            local,
+            is_enabled,
+            digests,
+            space,
+        };
         let this = drive.clone();
         let worker = move || -> WorkerTask {
             Box::pin(async move {
@@ -230,6 +251,12 @@ impl RaftMember {
     #[must_use]
     pub fn applied(&self) -> RaftPosition {
         *self.applied.borrow()
+    }
+
+    /// The current term and commit index. Does not wait for the worker.
+    #[must_use]
+    pub fn progress(&self) -> RaftProgress {
+        *self.progress.borrow()
     }
 
     /// The digests of this drive's state, for comparison with those of the other drives.

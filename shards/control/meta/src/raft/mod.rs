@@ -31,7 +31,7 @@ use crate::Command;
 
 pub use lease::{LEASE, may_hold_lease};
 pub use local::LocalDrives;
-pub use member::{RaftMember, RaftThread};
+pub use member::{RaftMember, RaftProgress, RaftThread};
 pub use network::RaftTransport;
 pub use reset::RaftReset;
 use stria_supervisor::{MembershipChange, RaftFailure, RaftStatus, StateDigests, TransportError};

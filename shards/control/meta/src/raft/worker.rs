@@ -235,6 +235,9 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         self.drive.applied.send_replace(self.machine.applied());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
+        // Entries that came in a snapshot or were applied before the start are committed too.
+        let commit_index = self.log.commit_index.get().max(self.machine.applied().index);
+        self.drive.progress.send_replace(super::RaftProgress { term: metrics.current_term, commit_index });
         let members = metrics.membership_config.membership();
         let fatal = metrics.running_state.as_ref().err().map(|fatal| match self.log.database.verify() {
             Err(error) if error.is_corruption() => RaftFailure::Corrupt(error.to_string()),
