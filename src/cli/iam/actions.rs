@@ -13,7 +13,7 @@ static ACTIONS: &[(&str, &str)] = &[
     ("PutObject", "PostObject CopyObject CreateMultipartUpload UploadPart UploadPartCopy CompleteMultipartUpload WriteBatch"),
     ("DeleteObject", "DeleteObjects"),
     ("ListMultipartUploadParts", "ListParts"),
-    ("ListAllMyBuckets", "ListBuckets"),
+    ("ListAllMyBuckets", "ListBuckets ListenNotification"),
     ("ListBucket", "HeadBucket ListObjects ListObjectsV2"),
     ("ListBucketVersions", "ListObjectVersions"),
     ("ListBucketMultipartUploads", "ListMultipartUploads"),

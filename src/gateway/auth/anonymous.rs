@@ -24,7 +24,8 @@ fn access_of(op: Op) -> AnonymousAccess {
         // Sources: the API reference, and S3's error message for CreateMultipartUpload.
         CopyObject | UploadPartCopy | CreateMultipartUpload | SelectObjectContent => OnlyAsInMinio,
         // These act for an account.
-        ListBuckets | CreateBucket | ListTagsForResource | TagResource | UntagResource => Never,
+        ListBuckets | ListenNotification | CreateBucket | ListTagsForResource | TagResource | UntagResource
+        => Never,
         // These are not implemented.
         WriteGetObjectResponse | CreateSession | GetBucketAbac | PutBucketAbac
         | GetBucketDefaultStorageClass | PutBucketDefaultStorageClass | CreateBucketMetadataConfiguration
@@ -33,7 +34,7 @@ fn access_of(op: Op) -> AnonymousAccess {
         | UpdateBucketMetadataAnnotationTableConfiguration | CreateBucketMetadataTableConfiguration
         | GetBucketMetadataTableConfiguration | DeleteBucketMetadataTableConfiguration | AppendObject
         | RenameObject | GetPart | GetObjectTorrent | PutObjectAnnotation | GetObjectAnnotation
-        | DeleteObjectAnnotation | ListObjectAnnotations | ListenNotification | CheckBucketReplication
+        | DeleteObjectAnnotation | ListObjectAnnotations | CheckBucketReplication
         | GetBucketReplicationMetrics | ResetBucketReplication | GetBucketReplicationResetStatus
         | GetObjectLambda => Never,
         // A signature in the body is verified by the handler, and a preflight has none.

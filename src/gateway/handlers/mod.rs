@@ -412,6 +412,7 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
             Box::pin(bucket::resource_tags::resource_tags(request, body)).await
         }
         Op::ListenBucketNotification => Box::pin(events::watch::watch(request, body)).await,
+        Op::ListenNotification => Box::pin(events::watch_buckets::watch_buckets(request, body)).await,
         Op::ListChanges => Box::pin(events::changes::list_changes(request)).await,
         Op::DeleteBucket => bucket::delete_bucket::delete_bucket(request).await,
         other => match stria_s3::config::of_op(other) {

@@ -60,6 +60,80 @@ fn a_watcher_sees_matching_events_and_pings() {
     assert_eq!(messages.next().unwrap(), serde_json::json!({"Records": null}));
 }
 
+const BUCKET_EVENTS: &str = "/?events=s3%3ABucketCreated%3A%2A&events=s3%3ABucketRemoved%3A%2A&ping=1";
+
+/// Starts a watch, and returns its records until the stream ends or has sent 90 pings.
+fn records_of(port: u16, watch: &[u8]) -> impl Iterator<Item = Value> + use<> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
+    stream.set_read_timeout(Some(Duration::from_secs(90))).expect("a timeout");
+    stream.write_all(watch).expect("the request is sent");
+    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+    assert!(lines.next().expect("a status line").starts_with("HTTP/1.1 200"));
+    let messages = lines.take_while(|line| line != "0").filter(|line| line.starts_with('{')).take(90);
+    messages.filter_map(|line| serde_json::from_str::<Value>(&line).expect("JSON")["Records"].get(0).cloned())
+}
+
+fn bucket_summary(record: &Value) -> String {
+    format!(
+        "{} {}",
+        record["eventName"].as_str().expect("a name"),
+        record["s3"]["bucket"]["name"].as_str().expect("a name")
+    )
+}
+
+#[test]
+fn a_watcher_of_the_store_sees_the_buckets_that_it_may_list_come_and_go() {
+    let store = Store::start(&[]);
+    let tenant = store.new_key("account add tenant");
+    store.ok(put("/old", ""));
+    store.ok(put("/old/k", ""));
+    store.send(get(&format!("{BUCKET_EVENTS}&prefix=a"))).expect_error(400, "InvalidArgument");
+    store.send(get(&format!("{BUCKET_EVENTS}&events=s3%3AObjectCreated%3APut"))).expect(501);
+    let all = records_of(store.ports.s3, &get(BUCKET_EVENTS).bytes());
+    let mut own = records_of(store.ports.s3, &get(BUCKET_EVENTS).by(tenant.0, tenant.1).bytes());
+
+    store.send(delete("/old")).expect_error(409, "BucketNotEmpty");
+    for change in
+        [put("/docs", ""), put("/docs", ""), delete("/docs"), put("/docs", "").by(tenant.0, tenant.1)]
+    {
+        store.ok(change);
+    }
+    let records = Vec::from_iter(all.take(3));
+    assert_eq!(
+        Vec::from_iter(records.iter().map(bucket_summary)),
+        ["s3:BucketCreated:* docs", "s3:BucketRemoved:* docs", "s3:BucketCreated:* docs"]
+    );
+    let sequencers = records.iter().map(|record| record["s3"]["object"]["sequencer"].as_str().unwrap());
+    assert!(sequencers.is_sorted_by(|a, b| a < b), "{records:?}");
+    assert_eq!(own.next().unwrap()["eventId"], records[2]["eventId"]);
+    assert_ne!(records[0]["eventId"], records[2]["eventId"]);
+}
+
+#[test]
+fn a_watch_of_the_store_ends_with_the_rights_of_its_client() {
+    let store = Store::start(&[]);
+    store.ok(put("/docs", ""));
+    let ann = store.new_key("user add ann --can read:docs");
+    store.send(get(BUCKET_EVENTS).by(ann.0, ann.1)).expect_error(403, "AccessDenied");
+    store.run("policy attach AdministratorAccess --user ann");
+    let records = records_of(store.ports.s3, &get(BUCKET_EVENTS).by(ann.0, ann.1).bytes());
+    store.run("user remove ann --yes");
+    store.ok(put("/secret", ""));
+    assert_eq!(records.count(), 0);
+}
+
+#[test]
+#[ignore = "slow: starts a cluster"]
+fn a_watcher_sees_the_buckets_of_other_hosts() {
+    let hosts = hosts::Hosts::new();
+    let [one, two, _three] = hosts.start_three();
+    let records = records_of(two.ports.s3, &get(BUCKET_EVENTS).bytes());
+    put("/docs", "").send_to(one.ports.s3).expect(200);
+    delete("/docs").send_to(one.ports.s3).expect(204);
+    let seen = Vec::from_iter(records.take(2).map(|record| bucket_summary(&record)));
+    assert_eq!(seen, ["s3:BucketCreated:* docs", "s3:BucketRemoved:* docs"]);
+}
+
 #[test]
 fn one_account_cannot_take_all_watches() {
     let store = Store::start_in(server::Topology::Drive, &["--cores=1"]);

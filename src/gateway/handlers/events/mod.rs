@@ -2,6 +2,9 @@
 
 pub(super) mod changes;
 pub(super) mod watch;
+pub(super) mod watch_buckets;
+
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use stria_base::hash::hash64;
@@ -216,13 +219,15 @@ fn number(
 fn reauthorize(request: &Request<'_>) -> Result<(), S3Error> {
     let (state, id) = (request.state, request.bucket()?.id);
     let bucket = state.bucket(request.route.bucket()).filter(|bucket| bucket.id == id);
+    reauthorize_with(request, bucket.as_ref())
+}
+
+/// Like [`reauthorize`], given the present state of the bucket that the request names, if any.
+fn reauthorize_with(request: &Request<'_>, bucket: Option<&Arc<Bucket>>) -> Result<(), S3Error> {
+    let state = request.state;
     let has_expired = request.signer.is_some_and(|signer| state.has_expired(&signer));
     if has_expired || !state.is_still_authorized(request.caller()) {
         return Err(ErrorCode::AccessDenied.into());
     }
-    crate::auth::authorize(&Request {
-        named_bucket: bucket.as_ref(),
-        budget: &Default::default(),
-        ..*request
-    })
+    crate::auth::authorize(&Request { named_bucket: bucket, budget: &Default::default(), ..*request })
 }

@@ -16,6 +16,7 @@ use stria_env::{
     Env,
     sync::{Either, race},
 };
+use stria_http::response;
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
 
@@ -27,6 +28,8 @@ use crate::{
 };
 
 const POLL_INTERVAL_NS: u64 = 100_000_000;
+/// The line that keeps an idle stream open.
+pub(super) const PING: &str = "{\"Records\":null}\n";
 
 /// A client's positions in the event rings of a bucket's primaries.
 #[derive(Default)]
@@ -81,29 +84,39 @@ fn line(state: &CoreState, bucket: &Bucket, pg_seq: u64, event: &ObjectEvent) ->
     format!("{}\n", json!({ "Records": [record] }))
 }
 
+/// Returns the names of the events, or of the groups of events, that the client asks for.
+pub(super) fn event_patterns(request: &Request<'_>) -> Vec<String> {
+    let parameters = request.route.query.decoded().flatten().filter(|(name, _)| **name == *b"events");
+    parameters.map(|(_, value)| String::from_utf8_lossy(&value).into_owned()).collect()
+}
+
+pub(super) fn ping_interval_ns(request: &Request<'_>) -> Result<u64, S3Error> {
+    Ok(number(request, "ping", 10, 1..=3600)? * 1_000_000_000)
+}
+
+pub(super) fn stream_headers(out: &mut response::Head<'_>) {
+    out.constant("Content-Type", "text/event-stream");
+    out.constant("Cache-Control", "no-cache");
+    out.constant("X-Accel-Buffering", "no");
+}
+
 /// Streams the bucket's events until the client leaves, loses its rights or falls behind.
 pub async fn watch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let (state, bucket, mut filter) = (request.state, request.bucket()?, EventFilter::default());
     (filter.prefix, filter.suffix) = (parameter(request, "prefix")?, parameter(request, "suffix")?);
-    let parameters = request.route.query.decoded().flatten().filter(|(name, _)| **name == *b"events");
-    let patterns = Vec::from_iter(parameters.map(|(_, value)| String::from_utf8_lossy(&value).into_owned()));
+    let patterns = event_patterns(request);
     // `mc watch` asks for reads too by default, so one event of a change is enough.
     if !patterns.is_empty() && !patterns.iter().any(|pattern| EventFilter::names_change(pattern)) {
         let message = "None of these events can be watched. Reads are sent only to notification rules.";
         return Err(S3Error::new(ErrorCode::NotImplemented, message).into());
     }
     patterns.iter().for_each(|pattern| filter.add_as_in_minio(pattern));
-    let ping_ns = number(request, "ping", 10, 1..=3600)? * 1_000_000_000;
+    let ping_ns = ping_interval_ns(request)?;
     let account = request.principal().map_or("", |principal| &principal.canonical_id);
     let mut watcher =
         Watcher { account: stria_base::hash::hash64(0, account.as_bytes()), ..Watcher::default() };
     watcher.poll(state, bucket).await?;
-    let stream = request.to.stream(body, 200, |out| {
-        out.constant("Content-Type", "text/event-stream");
-        out.constant("Cache-Control", "no-cache");
-        out.constant("X-Accel-Buffering", "no");
-    });
-    let mut stream = stream.await?;
+    let mut stream = request.to.stream(body, 200, stream_headers).await?;
     let (mut next_ping_ns, mut epoch) = (state.env.mono_ns() + ping_ns, state.snapshot.borrow().epoch);
     while let Either::First(()) = race(state.env.sleep(POLL_INTERVAL_NS), stream.closed()).await {
         let (is_ping_due, latest) = (state.env.mono_ns() >= next_ping_ns, state.snapshot.borrow().epoch);
@@ -116,7 +129,7 @@ pub async fn watch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, 
         let mut lines: String = selected.map(|(pg_seq, event)| line(state, bucket, *pg_seq, event)).collect();
         drop(events);
         if is_ping_due {
-            lines += "{\"Records\":null}\n";
+            lines += PING;
             next_ping_ns = state.env.mono_ns() + ping_ns;
         }
         let _charged = state.shares.charge(request.to.holder, lines.len(), state.env.runtime().now_ns());
