@@ -409,15 +409,17 @@ def traces(scenario):
 
 
 def check_dashboard(start):
-    """Every query must have returned a number at some time during the scenarios."""
+    """Every query must have returned a number at some time during the scenarios, and have the labels of its legend."""
     dashboard = json.loads((TOP / "tools/monitoring/dashboard.json").read_text())
-    queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", [])]
+    queries = [(target["expr"], target["legendFormat"]) for panel in dashboard["panels"] for target in panel.get("targets", [])]
     jobs = api("label/job/values", **{"match[]": "stria_build_info"})
-    for query in queries:
+    for query, legend in queries:
         text = faster(query).replace("$instance", ".*").replace("$__rate_interval", "5s")
         results = (api("query_range", query=text.replace("$job", job), start=start, end=time.time(), step=2) for job in jobs)
-        values = (value for data in results for series in data["result"] for _, value in series["values"])
-        assert any(value != "NaN" for value in values), f"no data for {query}"
+        found = [series for data in results for series in data["result"]]
+        assert any(value != "NaN" for series in found for _, value in series["values"]), f"no data for {query}"
+        labels = {label for series in found for label in series["metric"]}
+        assert labels >= set(re.findall(r"{{(\w+)}}", legend)), f"the legend {legend} lacks a label of {query}"
     print(f"ok  {len(queries)} queries of the dashboard", flush=True)
 
 

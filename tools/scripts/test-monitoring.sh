@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests the alerts, the dashboard and the traces of the binary in the first argument; see
-# tools/monitoring/check.py. Needs root. Unpacks Debian's Prometheus and installs the Python
+# tools/monitoring/check.py. Needs root. Unpacks Debian's Prometheus and installs the Python and npm
 # packages below the target directory if the machine lacks them.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -15,6 +15,10 @@ if ! command -v promtool >/dev/null || ! command -v prometheus >/dev/null; then
 fi
 [ -x "$tools/venv/bin/pip" ] || python3 -m venv "$tools/venv"
 "$tools/venv/bin/pip" install --quiet --requirement tools/monitoring/requirements.txt
+
+cp -r tools/monitoring/grafana "$tools"
+dashboard=$PWD/tools/monitoring/dashboard.json
+(cd "$tools/grafana" && npm install --omit=dev --legacy-peer-deps --no-audit --no-fund --silent && node check.mjs "$dashboard")
 
 promtool check rules tools/monitoring/alerts.yml
 promtool test rules tools/monitoring/alerts_test.yml
