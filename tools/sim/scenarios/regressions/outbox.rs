@@ -98,6 +98,11 @@ impl Subject {
         run(&self.machine, async move { world.sleep_until(world.now_ns() + seconds * 1_000_000_000).await });
     }
 
+    fn run_maintenance(&self) {
+        let drive = self.drive.clone();
+        run(&self.machine, async move { drive.run_maintenance().await }).expect("there is space for it");
+    }
+
     /// Writes an object, or a version if the bucket is replicated.
     fn put(&self, key: u64, bytes: usize) -> Result<(), EngineError> {
         let (locator, condition, reservation) = (locator(key), WriteCondition::Always, None);
@@ -184,7 +189,8 @@ fn a_full_blocking_queue_refuses_writes_and_deletions() {
 #[test]
 fn a_full_volume_is_emptied_without_losing_an_event_of_a_blocking_queue() {
     let subject = Subject::new(8, blocking(), u64::MAX / 10);
-    let mut count = 0;
+    let mut count = (0..).take_while(|key| subject.put(*key, 30_000).is_ok()).count() as u64;
+    subject.run_maintenance();
     for bytes in [30_000, 0] {
         count += (count..).take_while(|key| subject.put(*key, bytes).is_ok()).count() as u64;
     }
@@ -204,11 +210,13 @@ fn a_full_volume_is_emptied_without_losing_an_event_of_a_blocking_queue() {
     for key in (0..=refused).rev() {
         let mut attempts = (0..10).map(|_| subject.try_delete(key).inspect_err(|_| subject.wait(1)));
         assert!(attempts.any(|outcome| outcome.is_ok()), "key {key} of {count}");
+        // The first hundred deletions find the volume as full as it was.
+        if refused - key >= 100 && key % 20 == 0 {
+            subject.run_maintenance();
+        }
     }
     subject.wait(BACKOFF_SECONDS);
     assert_eq!(subject.received(), Vec::from_iter((0..count).map(Some)));
-    let drive = subject.drive.clone();
-    run(&subject.machine, async move { drive.run_maintenance().await }).expect("no faults");
     subject.put_all(0..1);
 }
 
