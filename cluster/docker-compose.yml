@@ -48,6 +48,7 @@ x-options: &options
   HEALTH_CHECK_INTERVAL_SECS: 10
   ENABLE_ENCRYPTION: "true"
   ENCRYPTION_KEY: ${ENCRYPTION_KEY:?is not set, run cluster/start.sh to generate it}
+  STRIA_LOG_FILE: /var/log/stria/stria.log
   STRIA_MEMORY: ${STRIA_MEMORY:-512M}
 
 services:

@@ -14,13 +14,13 @@ for service in $($compose config --services | grep -vx nginx | sort); do
 done
 if [ -z "$status" ]; then
     echo "error: no host responds" >&2
-    echo "hint: run cluster/start.sh, or check '$compose logs' in cluster/" >&2
+    echo "hint: run cluster/start.sh, or read the logs; see docs/how-to/deploy-docker.md" >&2
     exit 1
 fi
 echo "$status"
 if [ $code = 1 ] || ! grep -q "^$hosts of $hosts drives are up; drive" <<<"$status"; then
     echo "error: a host or drive is down, or the cluster has no leader" >&2
-    echo "hint: run cluster/start.sh, or check '$compose logs' in cluster/" >&2
+    echo "hint: run cluster/start.sh, or read the logs; see docs/how-to/deploy-docker.md" >&2
     code=1
 elif ! grep -q "all replicas complete" <<<"$status"; then
     echo "warning: a drive is still recovering its replicas; do not stop another host until it has finished" >&2

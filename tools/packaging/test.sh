@@ -186,7 +186,8 @@ test_pair() {
         grep -qx "node$host: ok" "$work/health"
         grep -q "node-$host  *10.5.0.$((4 + host)):7000" "$work/health"
     done
-    docker-compose logs node2 | grep 'TLS between hosts stays on'
+    docker-compose cp node2:/var/log/stria/stria.log "$work/stria.log"
+    grep 'TLS between hosts stays on' "$work/stria.log"
     for address in 127.0.0.1 172.17.0.1; do
         for port in 9000 9001 9002; do [ "$(curl -s -o /dev/null -w '%{http_code}' "$address:$port")" = 403 ]; done
         for port in 8001 8002; do curl -fsS -o /dev/null "$address:$port/health"; done
