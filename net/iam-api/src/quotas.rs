@@ -42,8 +42,18 @@ pub struct QuotaUse {
     pub quota: Quota,
     /// Bytes that are stored.
     pub used_bytes: u64,
-    /// The number of objects.
+    /// The number of current objects, plus all of the following.
     pub used_objects: u64,
+    /// The number of noncurrent versions.
+    pub noncurrent_versions: u64,
+    /// The number of delete markers.
+    pub delete_markers: u64,
+    /// The number of objects that only undelete windows and snapshots have.
+    pub history_objects: u64,
+    /// The number of incomplete multipart uploads.
+    pub uploads: u64,
+    /// The number of their parts below 5 MiB.
+    pub small_parts: u64,
 }
 
 impl QuotaUse {
@@ -53,6 +63,11 @@ impl QuotaUse {
         fields.extend(limits.into_iter().filter_map(|(name, limit)| Some((name, Node::from(limit?)))));
         fields.push(("UsedBytes", self.used_bytes.into()));
         fields.push(("UsedObjects", self.used_objects.into()));
+        fields.push(("NoncurrentVersions", self.noncurrent_versions.into()));
+        fields.push(("DeleteMarkers", self.delete_markers.into()));
+        fields.push(("HistoryObjects", self.history_objects.into()));
+        fields.push(("Uploads", self.uploads.into()));
+        fields.push(("SmallParts", self.small_parts.into()));
         Node::Fields(fields)
     }
 }

@@ -135,7 +135,6 @@ impl Call {
             Self::PutObjectEarly(call) => call.put.reservation.take(),
             Self::PutVersion(call) => call.reservation.take(),
             Self::PutPart(call) => call.reservation.take(),
-            Self::CompleteUpload(call) => call.reservation.take(),
             Self::AppendEntry(call) => call.put.reservation.take(),
             Self::PutReplica(call) => call.reservation.take(),
             Self::AttributedWrite(call) => call.write.take_reservation(),

@@ -275,9 +275,7 @@ impl<E: Env> Ledgers<'_, E> {
             && self.engine.current_marker(&locator).await?.is_some();
         lock.check_no_rollback(store)?;
         condition.check_delete(current.as_ref().map(|row| &row.meta), covers_marker)?;
-        if !meta.is_delete_marker {
-            reservation.claim(current.is_none())?;
-        }
+        reservation.claim(bucket, None)?;
 
         let (rules, mut head) = self.head_for_write(ledger)?;
         let hlc = store.next_hlc();

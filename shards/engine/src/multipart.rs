@@ -21,7 +21,6 @@ use crate::{
     object::{ObjectMeta, PartTable, Versioning},
     outbox::ObjectChange,
     precondition::WriteCondition,
-    quota::ReservationGuard,
     reads::decode_row,
 };
 
@@ -126,17 +125,9 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn complete_upload(&self, call: CompleteUpload) -> Result<Written, EngineError> {
-        let CompleteUpload {
-            upload: UploadLocator { locator, id },
-            parts,
-            mut meta,
-            condition,
-            mode,
-            reservation,
-        } = call;
+        let CompleteUpload { upload: UploadLocator { locator, id }, parts, mut meta, condition, mode } = call;
         // The store tells the parts of objects from those of uploads by this count.
         meta.etag.part_count = parts.len() as u16;
-        let reservation = self.begin_reserved_write(reservation);
         let _in_flight = self.begin_write(&locator)?;
         let object_key = keys::object(locator.bucket, &locator.key);
         let upload_key = keys::upload(locator.bucket, &locator.key, id);
@@ -153,9 +144,7 @@ impl<E: Env> Engine<E> {
         if mode != Versioning::Off {
             drop(history);
             let upload = UploadLocator { locator: locator.clone(), id };
-            return self
-                .complete_version(&upload, parts, checked, meta, (condition, mode), &reservation)
-                .await;
+            return self.complete_version(&upload, parts, checked, meta, (condition, mode)).await;
         }
         let Some(upload) = self.newest(locator.pg, &upload_key)?.meta else {
             return self.completed_before(&locator, id, &meta).await;
@@ -165,7 +154,6 @@ impl<E: Env> Engine<E> {
         Self::durable(&mut newest, verdict).await?;
         checked?;
         self.check_removal(newest.meta.as_ref())?;
-        reservation.claim(newest.meta.is_none())?;
         self.assert_unversioned(locator.bucket);
         let hlc = self.0.store.next_hlc();
         self.date_object(&mut meta, hlc);
@@ -188,7 +176,6 @@ impl<E: Env> Engine<E> {
         checked: Result<Vec<u16>, EngineError>,
         mut meta: ObjectMeta,
         (condition, mode): (WriteCondition, Versioning),
-        reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
         let locator = &upload.locator;
         let id = upload.id;
@@ -205,7 +192,6 @@ impl<E: Env> Engine<E> {
             if let Err(error) = checked {
                 return Err(error);
             }
-            reservation.claim(current.is_none())?;
             meta.parts = Some(PartTable::new(id, parts.iter().map(|part| (part.number, part.bytes))));
             let (hlc, mut changes, retired) =
                 self.version_changes(locator, &mut meta, NewBody::None, current.as_mut(), mode).await?;

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use std::{cell::RefMut, sync::Arc};
 
-use stria_base::{Amount, BucketId, Quotas};
+use stria_base::{Amount, BucketId, BucketStates, Quotas, Versioning};
 use stria_env::Env;
 
 use crate::{
@@ -15,6 +15,7 @@ use crate::{
     engine::Engine,
     error::EngineError,
     keys,
+    object::ObjectMeta,
     quota_account::QuotaAccount,
     usage::BucketUsage,
 };
@@ -28,10 +29,27 @@ pub struct ReservationId(pub u64);
 pub struct ReserveQuota {
     /// The object key, with its bucket and PG.
     pub locator: ObjectLocator,
-    /// The amount that the write will add. An object is reserved only if the key has none.
+    /// The amount that the write will add.
     pub amount: Amount,
+    /// Whether the write replaces the key's object. It then needs an object of the quota only if it
+    /// [adds one](adds_object).
+    pub is_put: bool,
+    /// The ARNs of the quotas that a new reservation may exceed.
+    pub overdrawn: Vec<Arc<str>>,
     /// The reservation to extend, or `None` for a new one.
     pub reservation: Option<ReservationId>,
+}
+
+/// Whether a put over `current` may raise the number of objects that quotas count in `bucket`. It
+/// does unless it destroys an object, which no version, window or snapshot then keeps.
+#[must_use]
+pub fn adds_object(states: &BucketStates, bucket: BucketId, current: Option<&ObjectMeta>) -> bool {
+    let is_replaced = |meta: &ObjectMeta| match states.versioning(bucket) {
+        Versioning::Off => true,
+        Versioning::Suspended => meta.version.is_none_or(|version| version.is_null),
+        Versioning::Enabled => false,
+    };
+    !current.is_some_and(is_replaced) || states.history.covers(bucket) || states.ledger(bucket).is_some()
 }
 
 /// The result of [`ReserveQuota`].
@@ -101,18 +119,19 @@ pub(crate) struct ReservationGuard<'a, E: Env> {
 }
 
 impl<E: Env> ReservationGuard<'_, E> {
-    /// Call this just before sequencing the write. `is_new` is whether the write adds an object.
+    /// Call this just before sequencing a put over `current`, which is `None` if the put replaces
+    /// nothing.
     ///
     /// # Errors
-    /// `ConcurrentUpdate` if the key's object was deleted after the reservation was made and the
-    /// quota allows no further object.
-    pub fn claim(&self, is_new: bool) -> Result<(), EngineError> {
-        match self.reservation {
-            Some(reservation) if is_new && !self.engine.quota_account().claim_object(reservation) => {
-                Err(EngineError::ConcurrentUpdate)
-            }
-            _ => Ok(()),
+    /// `ConcurrentUpdate` if the put was to replace an object when the reservation was made, but
+    /// now adds one, and the quota allows no further object.
+    pub fn claim(&self, bucket: BucketId, current: Option<&ObjectMeta>) -> Result<(), EngineError> {
+        let Some(reservation) = self.reservation else { return Ok(()) };
+        let is_added = adds_object(&self.engine.0.bucket_states.borrow(), bucket, current);
+        if is_added && !self.engine.quota_account().claim_object(reservation) {
+            return Err(EngineError::ConcurrentUpdate);
         }
+        Ok(())
     }
 }
 
@@ -168,21 +187,22 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn reserve(&self, call: ReserveQuota) -> Result<ReserveOutcome, EngineError> {
-        let ReserveQuota { locator, mut amount, reservation } = call;
+        let ReserveQuota { locator, mut amount, is_put, overdrawn, reservation } = call;
         // With credit, only the primary knows whether the key exists.
         let knows_key =
             |account: &QuotaAccount| account.limits_objects(locator.bucket) && !account.uses_credit;
-        let counts = amount.objects > 0 && knows_key(&self.0.quota_account.borrow());
+        let counts = is_put && amount.objects > 0 && knows_key(&self.0.quota_account.borrow());
         if counts {
             let row_key = keys::object(locator.bucket, &locator.key);
             let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
-            if self.0.store.newest(locator.pg, &row_key, |row, _| row.is_some()) {
+            let current = self.newest(locator.pg, &row_key)?.meta;
+            if !adds_object(&self.0.bucket_states.borrow(), locator.bucket, current.as_ref()) {
                 amount.objects = 0;
             }
         }
         let mut quota_account = self.quota_account();
         Ok(match reservation {
-            None => quota_account.reserve(locator.bucket, amount),
+            None => quota_account.reserve(locator.bucket, amount, &overdrawn),
             Some(reservation) => quota_account.extend_reservation(reservation, amount),
         })
     }

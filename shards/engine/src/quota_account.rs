@@ -23,6 +23,7 @@ use stria_store::{GROUP_BYTES, PrefixUsage};
 use crate::{
     keys,
     quota::{QuotaShortage, ReservationId, ReserveOutcome},
+    usage::BucketUsage,
 };
 
 /// First bytes of row keys: a bucket and a kind of row.
@@ -102,8 +103,8 @@ struct Reservation {
 pub(crate) struct QuotaAccount {
     quotas: Arc<Quotas>,
     allotments: BTreeMap<Arc<str>, Allotment>,
-    /// The last counted usage of each key prefix, while any quota exists.
-    counted: BTreeMap<(BucketId, Group), Amount>,
+    /// The last counted sums of each bucket's key prefixes, while any quota exists.
+    counted: BTreeMap<BucketId, Vec<(Group, PrefixUsage)>>,
     /// The open reservations, by id.
     reservations: FixedMap<u64, Reservation>,
     next_reservation_id: u64,
@@ -142,8 +143,7 @@ impl QuotaAccount {
         }
         for change in quotas.of_bucket.changes_since(&before.of_bucket) {
             let bucket = *change.key;
-            let groups = self.counted.range((bucket, [0; GROUP_BYTES])..=(bucket, [u8::MAX; GROUP_BYTES]));
-            let used = groups.fold(Amount::default(), |sum, (_, amount)| sum.plus(*amount));
+            let used = self.counted_amount(bucket);
             let reserved = reserved.get(&bucket).copied().unwrap_or_default();
             let mut charge = |names: Option<&Vec<Arc<str>>>, operation: fn(Amount, Amount) -> Amount| {
                 for name in names.into_iter().flatten() {
@@ -205,31 +205,38 @@ impl QuotaAccount {
 
     /// Counts a group of rows that changed.
     pub fn count(&mut self, group: Group, sum: PrefixUsage) {
-        let Some((bucket, kind)) =
-            keys::bucket_and_kind(&group).filter(|_| !self.uses_credit && self.has_any())
-        else {
+        let Some(bucket) = keys::bucket_of(&group).filter(|_| !self.uses_credit && self.has_any()) else {
             return;
         };
-        let objects = if kind == keys::RowKind::Object { sum.rows } else { 0 };
-        let now = Amount { bytes: sum.body_bytes, objects };
-        let then = if now == Amount::default() {
-            self.counted.remove(&(bucket, group))
-        } else {
-            self.counted.insert((bucket, group), now)
-        };
+        let then = self.counted_amount(bucket);
+        let groups = self.counted.entry(bucket).or_default();
+        groups.retain(|(known, _)| *known != group);
+        if sum.rows > 0 {
+            groups.push((group, sum));
+        } else if groups.is_empty() {
+            self.counted.remove(&bucket);
+        }
+        let now = self.counted_amount(bucket);
         for name in self.quotas.of_bucket.get(&bucket).into_iter().flatten() {
             if let Some(part) = self.allotments.get_mut(name) {
-                part.used = part.used.plus(now).minus(then.unwrap_or_default());
+                part.used = part.used.plus(now).minus(then);
             }
         }
     }
 
-    /// Reserves quota for a write to a bucket.
-    pub fn reserve(&mut self, bucket: BucketId, amount: Amount) -> ReserveOutcome {
+    fn counted_amount(&self, bucket: BucketId) -> Amount {
+        self.counted
+            .get(&bucket)
+            .map(|groups| BucketUsage::of_groups(bucket, groups).amount())
+            .unwrap_or_default()
+    }
+
+    /// Reserves quota for a write to a bucket. It may exceed the quotas in `overdrawn`.
+    pub fn reserve(&mut self, bucket: BucketId, amount: Amount, overdrawn: &[Arc<str>]) -> ReserveOutcome {
         if !self.has_quota(bucket) {
             return ReserveOutcome::Unlimited;
         }
-        if let Err(shortage) = self.take(bucket, amount) {
+        if let Err(shortage) = self.take(bucket, amount, overdrawn) {
             return ReserveOutcome::Exhausted(shortage);
         }
         self.next_reservation_id += 1;
@@ -242,7 +249,7 @@ impl QuotaAccount {
         let Some(bucket) = self.reservations.get(&id.0).map(|reservation| reservation.bucket) else {
             return ReserveOutcome::Unlimited;
         };
-        if let Err(shortage) = self.take(bucket, more) {
+        if let Err(shortage) = self.take(bucket, more, &[]) {
             return ReserveOutcome::Exhausted(shortage);
         }
         if let Some(reservation) = self.reservations.get_mut(&id.0) {
@@ -251,9 +258,14 @@ impl QuotaAccount {
         ReserveOutcome::Reserved(id)
     }
 
-    fn take(&mut self, bucket: BucketId, amount: Amount) -> Result<(), QuotaShortage> {
+    fn take(
+        &mut self,
+        bucket: BucketId,
+        amount: Amount,
+        overdrawn: &[Arc<str>],
+    ) -> Result<(), QuotaShortage> {
         let names = self.quotas.of_bucket.get(&bucket).map(Vec::as_slice).unwrap_or_default();
-        for name in names {
+        for name in names.iter().filter(|name| !overdrawn.contains(name)) {
             if let Some(part) = self.allotments.get(name).filter(|part| !part.can_reserve(amount)) {
                 return Err(QuotaShortage { quota: name.clone(), limit: part.limit, needed: amount });
             }

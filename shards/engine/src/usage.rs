@@ -32,6 +32,9 @@ pub struct BucketUsage {
     pub history_objects: u64,
     /// The bytes of their local bodies and of their parts, which `body_bytes` includes.
     pub history_bytes: u64,
+    /// The number of parts below 5 MiB, less one for each multipart object. Clients can store any
+    /// number of such parts at no cost in bytes.
+    pub small_parts: u64,
 }
 
 impl BucketUsage {
@@ -41,7 +44,7 @@ impl BucketUsage {
         Self::of_groups(bucket, &[])
     }
 
-    fn of_groups(bucket: BucketId, groups: &[([u8; GROUP_BYTES], PrefixUsage)]) -> Self {
+    pub(crate) fn of_groups(bucket: BucketId, groups: &[([u8; GROUP_BYTES], PrefixUsage)]) -> Self {
         let of_kind = |kind: RowKind| {
             let found = groups.iter().find(|(group, _)| group.ends_with(&[kind.into()]));
             found.map(|(_, sum)| *sum).unwrap_or_default()
@@ -51,7 +54,8 @@ impl BucketUsage {
         let uploads = of_kind(RowKind::Upload);
         let history = [RowKind::ObjectHistory, RowKind::VersionHistory].map(of_kind);
         let owners = [objects, versions].into_iter().chain(history);
-        let completed_bytes = owners.map(|it| it.part_bytes).fold(0, u64::saturating_add);
+        let completed_bytes = owners.clone().map(|it| it.part_bytes).fold(0, u64::saturating_add);
+        let last_parts = owners.map(|it| it.small_parts).fold(0, u64::saturating_add);
         let other_part_bytes = of_kind(RowKind::Part).part_bytes.saturating_sub(completed_bytes);
         Self {
             bucket,
@@ -66,13 +70,23 @@ impl BucketUsage {
             oldest_upload_ms: uploads.oldest_upload_ms,
             history_objects: history_amount(history).objects,
             history_bytes: history_amount(history).bytes,
+            small_parts: of_kind(RowKind::Part).small_parts.saturating_sub(last_parts),
         }
     }
 
-    /// The usage as a quota counts it.
+    /// The usage as a quota counts it. Everything that takes a row of the index counts as an object,
+    /// unless its bytes or its object already limit its number.
     #[must_use]
     pub fn amount(&self) -> Amount {
-        Amount { bytes: self.body_bytes, objects: self.objects }
+        let counts = [
+            self.objects,
+            self.noncurrent_versions,
+            self.delete_markers,
+            self.history_objects,
+            self.uploads,
+            self.small_parts,
+        ];
+        Amount { bytes: self.body_bytes, objects: counts.into_iter().fold(0, u64::saturating_add) }
     }
 
     /// Whether an upload began more than a day before `now_ms`. This may be noticed an hour late.
@@ -93,6 +107,7 @@ impl BucketUsage {
         self.upload_bytes = operation(self.upload_bytes, other.upload_bytes);
         self.history_objects = operation(self.history_objects, other.history_objects);
         self.history_bytes = operation(self.history_bytes, other.history_bytes);
+        self.small_parts = operation(self.small_parts, other.small_parts);
         self.oldest_upload_ms = self.oldest_upload_ms.into_iter().chain(other.oldest_upload_ms).min();
     }
 }

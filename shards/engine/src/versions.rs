@@ -152,7 +152,7 @@ impl<E: Env> Engine<E> {
             let mode = self.versioning(locator.bucket, mode);
             let mut current = self.current_of(locator, mode).await?;
             condition.evaluate(current.as_ref().map(|row| &row.meta))?;
-            reservation.claim(current.is_none())?;
+            reservation.claim(locator.bucket, current.as_ref().map(|row| &row.meta))?;
             let changes = self.version_changes(locator, &mut meta, body.clone(), current.as_mut(), mode);
             let (hlc, changes, retired) = changes.await?;
             let change = ObjectChange::created(locator, &meta).replacing(retired.as_ref());

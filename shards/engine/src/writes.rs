@@ -129,7 +129,7 @@ impl<E: Env> Engine<E> {
         let mut newest = self.newest(locator.pg, &row_key)?;
         Self::evaluate(&mut newest, condition).await?;
         self.check_removal(newest.meta.as_ref())?;
-        reservation.claim(newest.meta.is_none())?;
+        reservation.claim(locator.bucket, newest.meta.as_ref())?;
         self.assert_unversioned(locator.bucket);
         let hlc = self.0.store.next_hlc();
         self.date_object(&mut meta, hlc);

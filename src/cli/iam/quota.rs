@@ -22,7 +22,8 @@ pub enum QuotaVerb {
         /// Maximum size, such as 10G; `none` removes the limit
         #[arg(long, value_name = "SIZE")]
         bytes: Option<String>,
-        /// Maximum number of objects, such as 1M; `none` removes the limit
+        /// Maximum number of objects, including versions, delete markers, history and uploads, such
+        /// as 1M; `none` removes the limit
         #[arg(long, value_name = "N")]
         objects: Option<String>,
     },
@@ -199,10 +200,33 @@ fn set(
 }
 
 fn shown(quotas: &[Value]) -> Report {
-    let mut table = Table::new("quotas", &["of", "used_bytes", "max_bytes", "used_objects", "max_objects"]);
+    // `used_objects` includes the numbers after `max_objects`.
+    const COLUMNS: &[&str] = &[
+        "of",
+        "used_bytes",
+        "max_bytes",
+        "used_objects",
+        "max_objects",
+        "noncurrent_versions",
+        "delete_markers",
+        "history_objects",
+        "uploads",
+        "small_parts",
+    ];
+    const FIELDS: [&str; COLUMNS.len() - 1] = [
+        "UsedBytes",
+        "MaxBytes",
+        "UsedObjects",
+        "MaxObjects",
+        "NoncurrentVersions",
+        "DeleteMarkers",
+        "HistoryObjects",
+        "Uploads",
+        "SmallParts",
+    ];
+    let mut table = Table::new("quotas", COLUMNS);
     for quota in quotas {
-        let number = |field: &str| json!(text(quota, field).parse::<u64>().ok());
-        let numbers = ["UsedBytes", "MaxBytes", "UsedObjects", "MaxObjects"].map(number);
+        let numbers = FIELDS.map(|field| json!(text(quota, field).parse::<u64>().ok()));
         table.push([json!(name(text(quota, "Resource")))].into_iter().chain(numbers).collect());
     }
     Report::table(&table)

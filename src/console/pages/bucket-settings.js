@@ -210,7 +210,7 @@ export function bucketSettingsPage({ path: [bucket] }) {
       encryptionForm,
     ),
     setting("Object lock", "Protects versions from deletion for a period, or during a legal hold.", lockForm),
-    setting("Quota", "Rejects writes beyond these limits. The size includes versions and history.", (_, reload) =>
+    setting("Quota", "Rejects writes beyond these limits. Both include versions, history and uploads.", (_, reload) =>
       quotaForm(`arn:aws:s3:::${bucket}`, reload),
     ),
     setting("Block public access", "Overrides policies and ACLs that would let everyone in.", publicAccessForm),

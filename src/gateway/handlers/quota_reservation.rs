@@ -6,12 +6,12 @@
 
 use std::rc::Rc;
 
-use stria_base::Amount;
+use stria_base::{Amount, limits::PART_BYTES_MIN};
 use stria_engine::{
     EngineError,
     calls::{Lookup, ObjectLocator, ReadRange},
     object::VersionSelector,
-    quota::{QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
+    quota::{QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota, adds_object},
 };
 use stria_env::Env;
 use stria_linux::phases::Phase;
@@ -31,6 +31,38 @@ const PROPAGATION_RETRY_NS: u64 = 1_000_000;
 /// Time limit for a reservation that keeps losing to other writes, in nanoseconds.
 const WAIT_NS_MAX: u64 = 10_000_000_000;
 
+/// Delete markers may raise the number of objects to this multiple of a quota. Each object of a full
+/// bucket can thus be deleted, but markers cannot grow without bound.
+const MARKER_OVERDRAFT: u64 = 2;
+
+/// The row that a write adds, which determines its charge to an object quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewRow {
+    /// An object or a version. It is free if it destroys the key's object.
+    Object,
+    /// A delete marker, which may exceed a quota.
+    DeleteMarker,
+    /// A multipart upload, whose object later takes its place.
+    Upload,
+    /// A part. It counts only if it is below S3's minimum size.
+    Part {
+        /// Its size as clients see it, in bytes.
+        size: u64,
+    },
+    /// The write only adds bytes to a row that is already counted.
+    None,
+}
+
+impl NewRow {
+    fn objects(self) -> u64 {
+        match self {
+            Self::Object | Self::DeleteMarker | Self::Upload => 1,
+            Self::Part { size } => u64::from(size < PART_BYTES_MIN),
+            Self::None => 0,
+        }
+    }
+}
+
 /// Quota reserved for a write. Dropping it releases the reservation, unless the write has
 /// committed.
 pub struct QuotaReservation {
@@ -42,21 +74,22 @@ pub struct QuotaReservation {
 }
 
 impl QuotaReservation {
-    /// Reserves quota for a write that adds `amount`; `None` in a bucket without quotas.
+    /// Reserves quota for a write that adds `row` and `bytes`; `None` in a bucket without quotas.
     ///
     /// # Errors
     /// `QuotaExceeded`, `SlowDown` if other writes keep winning, or errors of the engine.
     pub async fn get(
         state: &Rc<CoreState>,
         locator: &ObjectLocator,
-        amount: Amount,
+        row: NewRow,
+        bytes: u64,
     ) -> Result<Option<Self>, Failure> {
         if !state.has_quota(locator.bucket) {
             return Ok(None);
         }
         // The rest is boxed, so that writes without quotas do not carry its state.
         let shard = state.gateway.quota_shard(locator.pg).ok_or(ErrorCode::ServiceUnavailable)?;
-        let id = Box::pin(reserve(state, shard, locator, amount, None)).await?;
+        let id = Box::pin(reserve(state, shard, locator, row, bytes, None)).await?;
         Ok(id.map(|id| Self { state: state.clone(), locator: locator.clone(), shard, id, is_spent: false }))
     }
 
@@ -65,8 +98,9 @@ impl QuotaReservation {
     /// # Errors
     /// As [`QuotaReservation::get`].
     pub async fn grow(&self, bytes: u64) -> Result<(), Failure> {
-        let more = Amount { bytes, objects: 0 };
-        Box::pin(reserve(&self.state, self.shard, &self.locator, more, Some(self.id))).await.map(drop)
+        Box::pin(reserve(&self.state, self.shard, &self.locator, NewRow::None, bytes, Some(self.id)))
+            .await
+            .map(drop)
     }
 
     /// Returns the id by which the engine call refers to the reservation.
@@ -108,14 +142,21 @@ async fn reserve(
     state: &CoreState,
     shard: QuotaShard,
     locator: &ObjectLocator,
-    mut amount: Amount,
+    row: NewRow,
+    bytes: u64,
     room: Option<ReservationId>,
 ) -> Result<Option<ReservationId>, Failure> {
     let give_up_ns = state.env.mono_ns() + WAIT_NS_MAX;
     let mut seems_full = false;
+    let mut request = ReserveQuota {
+        locator: locator.clone(),
+        amount: Amount { bytes, objects: row.objects() },
+        is_put: row == NewRow::Object,
+        overdrawn: Vec::new(),
+        reservation: room,
+    };
     while state.env.mono_ns() < give_up_ns {
-        let request = ReserveQuota { locator: locator.clone(), amount, reservation: room };
-        let shortage = match state.gateway.run_on(shard, request).await?? {
+        let shortage = match state.gateway.run_on(shard, request.clone()).await?? {
             ReserveOutcome::Unlimited => return Ok(None),
             ReserveOutcome::Reserved(id) => return Ok(Some(id)),
             ReserveOutcome::Exhausted(shortage) => shortage,
@@ -124,15 +165,23 @@ async fn reserve(
         match state.gateway.request_limit(shard.request(shortage.clone())).await? {
             LimitResponse::Quota(QuotaOutcome::Redistributed) => {}
             LimitResponse::Quota(QuotaOutcome::Exceeded(taken))
-                if amount.objects > 0
+                if request.is_put
+                    && request.amount.objects > 0
                     && taken.objects >= shortage.limit.objects
-                    && exists(state, locator).await =>
+                    && destroys_object(state, locator).await =>
             {
-                // An overwrite adds no object. In a cluster the reserving shard cannot know that.
-                amount.objects = 0;
+                // In a cluster the reserving shard cannot know that.
+                request.amount.objects = 0;
+            }
+            LimitResponse::Quota(QuotaOutcome::Exceeded(taken))
+                if row == NewRow::DeleteMarker
+                    && taken.objects < shortage.limit.objects.saturating_mul(MARKER_OVERDRAFT) =>
+            {
+                // The bucket's other quotas are still checked, because a tenant controls some.
+                request.overdrawn.push(shortage.quota);
             }
             LimitResponse::Quota(QuotaOutcome::Exceeded(taken)) if seems_full => {
-                return Err(exceeded(&shortage, taken).into());
+                return Err(exceeded(&shortage, taken, row).into());
             }
             LimitResponse::Quota(QuotaOutcome::Exceeded(_)) => {
                 seems_full = true;
@@ -145,17 +194,19 @@ async fn reserve(
     Err(ErrorCode::SlowDown.into())
 }
 
-async fn exists(state: &CoreState, locator: &ObjectLocator) -> bool {
+/// Whether a put would destroy the key's object, and thus add none.
+async fn destroys_object(state: &CoreState, locator: &ObjectLocator) -> bool {
     let lookup = Lookup {
         locator: locator.clone(),
         version: VersionSelector::Current,
         body: false,
         range: ReadRange::All,
     };
-    state.gateway.call(locator.pg, lookup).await.is_ok()
+    let Ok(found) = state.gateway.call(locator.pg, lookup).await else { return false };
+    !adds_object(&state.snapshot.borrow().states, locator.bucket, Some(&found.meta))
 }
 
-fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
+fn exceeded(shortage: &QuotaShortage, taken: Amount, row: NewRow) -> S3Error {
     let QuotaShortage { quota, limit, needed: want } = shortage;
     let are_bytes = want.bytes > limit.bytes.saturating_sub(taken.bytes);
     let (limit, taken, what) = match are_bytes {
@@ -166,6 +217,12 @@ fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
     if are_bytes {
         text += " This includes noncurrent versions, history and the parts of incomplete multipart \
                  uploads, which `stria bucket list` shows.";
+    } else {
+        text += " This includes noncurrent versions, delete markers, history, incomplete multipart \
+                 uploads and their parts below 5 MiB, which `stria quota list` shows.";
+    }
+    if row == NewRow::DeleteMarker {
+        text += " This deletion would add a delete marker. Delete versions by their ids instead.";
     }
     S3Error::new(ErrorCode::QuotaExceeded, text)
 }

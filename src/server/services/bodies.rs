@@ -5,7 +5,7 @@
 use std::{ops::Deref, rc::Rc};
 
 use bytes::Bytes;
-use stria_base::{Amount, history::AsOf, limits::INLINE_BYTES_MAX};
+use stria_base::{history::AsOf, limits::INLINE_BYTES_MAX};
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
@@ -23,7 +23,7 @@ use stria_gateway::{
         tier::{READ_AHEAD_FRAMES, TierReader},
         transit_memory::MemoryShare,
     },
-    handlers::quota_reservation::QuotaReservation,
+    handlers::quota_reservation::{NewRow, QuotaReservation},
 };
 use stria_identity::keyring::BodyEncryption;
 use stria_linux::env::LinuxEnv;
@@ -319,7 +319,7 @@ impl BodyFeed for Bytes {
 /// as it is to be stored. Returns the body together with the quota that it takes.
 pub(super) async fn write_body(
     state: &Rc<CoreState>,
-    (locator, is_part): (&ObjectLocator, bool),
+    (locator, row): (&ObjectLocator, NewRow),
     meta: &mut ObjectMeta,
     encryption: Option<&(Method, Kek)>,
     feed: &mut impl BodyFeed,
@@ -327,9 +327,9 @@ pub(super) async fn write_body(
     let (length, key) =
         (stored_bytes(meta), encryption.map(|(method, kek)| BodyEncryption::new(method.clone(), kek)));
     key.iter().for_each(|key| meta.seal = key.seal.encode());
-    let amount = Amount { bytes: stored_bytes(meta), objects: u64::from(!is_part && !meta.is_delete_marker) };
-    let reservation = QuotaReservation::get(state, locator, amount).await?;
-    if amount.bytes <= INLINE_BYTES_MAX {
+    let stored = stored_bytes(meta);
+    let reservation = QuotaReservation::get(state, locator, row, stored).await?;
+    if stored <= INLINE_BYTES_MAX {
         let bytes = feed.read(length as usize).await?;
         feed.end_body().await?;
         let sealed = key.map(|key| seal_whole(&mut key.sealer(), bytes.to_vec()));
@@ -337,7 +337,7 @@ pub(super) async fn write_body(
         return Ok((if length == 0 { NewBody::None } else { body }, reservation));
     }
     let mut sink =
-        BodySink::for_object(&state.gateway, locator, Some(amount.bytes), FragmentsRequired::Quorum).await;
+        BodySink::for_object(&state.gateway, locator, Some(stored), FragmentsRequired::Quorum).await;
     match copy_to_sink(state, feed, length, key, &mut sink).await {
         Ok(()) => Ok((sink.finish().await?, reservation)),
         Err(failure) => {

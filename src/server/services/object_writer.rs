@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use stria_base::Amount;
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
@@ -17,7 +16,9 @@ use stria_engine::{
 };
 use stria_env::Env;
 use stria_gateway::{
-    conn::failure::Failure, context::CoreState, handlers::quota_reservation::QuotaReservation,
+    conn::failure::Failure,
+    context::CoreState,
+    handlers::quota_reservation::{NewRow, QuotaReservation},
 };
 use stria_identity::keyring::BodyEncryption;
 use stria_meta::Bucket;
@@ -70,8 +71,9 @@ impl<'a> ObjectWriter<'a> {
         mut meta: ObjectMeta,
         feed: &mut impl BodyFeed,
     ) -> Result<Result<(), EngineError>, Failure> {
+        let row = if meta.is_delete_marker { NewRow::DeleteMarker } else { NewRow::Object };
         let (body, room) =
-            write_body(self.state, (self.locator, false), &mut meta, self.encryption.as_ref(), feed).await?;
+            write_body(self.state, (self.locator, row), &mut meta, self.encryption.as_ref(), feed).await?;
         feed.fill_in(&mut meta);
         Ok(self.commit(meta, (body, room), None).await)
     }
@@ -92,8 +94,9 @@ impl<'a> ObjectWriter<'a> {
     }
 
     /// Begins an upload whose row is `mark`.
-    pub(super) async fn create_upload(&self, mark: &ObjectMeta) -> Result<UploadLocator, EngineError> {
+    pub(super) async fn create_upload(&self, mark: &ObjectMeta) -> Result<UploadLocator, Failure> {
         let locator = self.locator.clone();
+        let _room = QuotaReservation::get(self.state, &locator, NewRow::Upload, 0).await?;
         let create =
             CreateUpload { locator: locator.clone(), random: self.state.env.random(), meta: mark.clone() };
         let id = self.state.gateway.call(locator.pg, create).await?;
@@ -113,8 +116,9 @@ impl<'a> ObjectWriter<'a> {
             meta.seal = BodyEncryption::new(method.clone(), kek).seal.encode();
         }
         while let Some((number, mut part)) = next_part(feed).await? {
+            let row = NewRow::Part { size: part.size };
             let (body, room) =
-                write_body(self.state, (locator, true), &mut part, self.encryption.as_ref(), feed).await?;
+                write_body(self.state, (locator, row), &mut part, self.encryption.as_ref(), feed).await?;
             feed.fill_in(&mut part);
             let reservation = room.as_ref().map(QuotaReservation::id).transpose()?;
             let put = PutPart { upload: upload.clone(), number, meta: part, body, reservation };
@@ -123,8 +127,7 @@ impl<'a> ObjectWriter<'a> {
         }
         feed.fill_in(&mut meta);
         let parts = self.picked_parts(upload, &meta).await?;
-        let room = QuotaReservation::get(self.state, locator, Amount { bytes: 0, objects: 1 }).await?;
-        Ok(self.commit(meta, (NewBody::None, room), Some(ReplicaUpload { id: upload.id, parts })).await)
+        Ok(self.commit(meta, (NewBody::None, None), Some(ReplicaUpload { id: upload.id, parts })).await)
     }
 
     /// Aborts the upload that has `failed`. After a success, aborts those that crashes have left of
@@ -200,9 +203,7 @@ impl<'a> ObjectWriter<'a> {
             (CommitMode::NewObject(condition), Some(ReplicaUpload { id, parts })) => {
                 // The engine applies the bucket's versioning by itself.
                 let (upload, mode) = (UploadLocator { locator, id }, Versioning::Off);
-                gateway
-                    .call(pg, CompleteUpload { upload, parts, meta, condition, mode, reservation })
-                    .await?;
+                gateway.call(pg, CompleteUpload { upload, parts, meta, condition, mode }).await?;
             }
         }
         QuotaReservation::spent(room);

@@ -14,7 +14,10 @@ use stria_gateway::{
     auth::{background::BackgroundCaller, required_access},
     conn::failure::Failure,
     context::{CoreState, access_log::LogBuffer, kms::Kms},
-    handlers::{events::iso_time, quota_reservation::QuotaReservation},
+    handlers::{
+        events::iso_time,
+        quota_reservation::{NewRow, QuotaReservation},
+    },
 };
 use stria_meta::Bucket;
 use stria_s3::{
@@ -95,7 +98,8 @@ impl<'a> ReportWriter<'a> {
         let locator = locate(state, destination, Bytes::copy_from_slice(key.as_bytes()));
         let encryption = current_kek(state, destination, self.encryption.as_ref()).await?;
         let (body, room) =
-            write_body(state, (&locator, false), &mut meta, encryption.as_ref(), &mut content).await?;
+            write_body(state, (&locator, NewRow::Object), &mut meta, encryption.as_ref(), &mut content)
+                .await?;
         let (pg, condition, reservation) =
             (locator.pg, WriteCondition::Always, room.as_ref().map(QuotaReservation::id).transpose()?);
         match destination.settings.versioning {

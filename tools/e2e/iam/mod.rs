@@ -10,6 +10,7 @@ pub mod minio_admin;
 pub mod oidc;
 pub mod policies;
 pub mod policy_budget;
+mod quota_rows;
 pub mod quotas;
 pub mod revocation;
 pub mod roles;

@@ -182,7 +182,7 @@ fn object_quota_is_exact_and_allows_overwrites() {
     put(&known, "another").send_to(port).expect(200);
     let refused = put("/few/new", "x").send_to(port).expect_error(403, "QuotaExceeded");
     let text = "The quota of arn:aws:s3:::few is 150 objects, of which 150 are used.";
-    assert_eq!(refused.element("Message").as_deref(), Some(text));
+    assert!(refused.element("Message").is_some_and(|it| it.starts_with(text)), "{}", refused.text());
     // A client that waits for permission to send its body gets the refusal instead.
     let (head, _) = put("/few/new", body(500_000, 1)).unsigned("expect", "100-continue").parts();
     let mut connection = Connection::open_to(port);

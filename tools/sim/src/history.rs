@@ -192,7 +192,6 @@ impl SimObject {
             meta: self.meta(u64::from(self.parts) * self.bytes),
             condition: WriteCondition::Always,
             mode,
-            reservation: None,
         };
         gateway.call(pg, complete).await
     }

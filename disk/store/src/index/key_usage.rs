@@ -25,6 +25,9 @@ pub struct PrefixUsage {
     pub null_versions: u64,
     /// The size of the parts that the rows are, or that they own as multipart objects.
     pub part_bytes: u64,
+    /// The number of part rows below S3's minimum size, or of multipart objects, each of which may
+    /// end with one.
+    pub small_parts: u64,
     /// The start of the hour in which the oldest upload began, in milliseconds since 1970.
     pub oldest_upload_ms: Option<u64>,
 }
@@ -39,6 +42,7 @@ impl PrefixUsage {
         self.version_bytes = operation(self.version_bytes, other.version_bytes);
         self.null_versions = operation(self.null_versions, other.null_versions);
         self.part_bytes = operation(self.part_bytes, other.part_bytes);
+        self.small_parts = operation(self.small_parts, other.small_parts);
     }
 
     fn include(&mut self, more: &Self) {

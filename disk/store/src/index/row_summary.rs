@@ -4,6 +4,8 @@
 //! object, version, history, upload and part rows (docs/internals/format/rows.md), because only the
 //! store sees every row come and go: at startup, on replicas, and in backfills.
 
+use stria_base::limits::PART_BYTES_MIN;
+
 use crate::index::{key_usage::PrefixUsage, packed::RowView};
 
 const KIND_AT: usize = 8;
@@ -48,11 +50,15 @@ pub(crate) fn summarize(key: &[u8], row: &RowView<'_>) -> PrefixUsage {
             let repeats_version = kind == OBJECT && has(VERSIONED);
             if head[PART_COUNT_AT..] != [0, 0] && usage.body_bytes == 0 && !repeats_version {
                 usage.part_bytes = size;
+                usage.small_parts = 1;
             }
             usage.null_versions = u64::from(kind == VERSION && has(NULL));
         }
         Some(UPLOAD) => usage.oldest_upload_ms = Some(number_at(MODIFIED_AT) / HOUR_MS * HOUR_MS),
-        Some(PART) => usage.part_bytes = size,
+        Some(PART) => {
+            usage.part_bytes = size;
+            usage.small_parts = u64::from(size < PART_BYTES_MIN);
+        }
         _ => {}
     }
     usage

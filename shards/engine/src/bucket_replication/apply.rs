@@ -193,7 +193,7 @@ impl<E: Env> Replication<'_, E> {
                 meta.version = Some(Version { id, is_null: false });
             }
             let is_newest = self.engine.newest_id(locator, current.as_ref()).await? < Some(id);
-            reservation.claim(current.is_none() && is_newest && !meta.is_delete_marker)?;
+            reservation.claim(locator.bucket, None)?;
             let (mut changes, encoded) = (extra.clone(), codec::encode(&meta));
             if is_newest && !meta.is_delete_marker {
                 changes.push(Change::Put {

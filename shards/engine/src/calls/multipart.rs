@@ -89,7 +89,8 @@ pub struct PickedPart {
     pub bytes: u64,
 }
 
-/// Completes a multipart upload: makes an object of its parts, in one atomic record.
+/// Completes a multipart upload: makes an object of its parts, in one atomic record. It needs no
+/// quota, because the object takes the place of the upload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CompleteUpload {
     /// The upload to complete.
@@ -102,8 +103,6 @@ pub struct CompleteUpload {
     pub condition: WriteCondition,
     /// The bucket's versioning.
     pub mode: Versioning,
-    /// The write's quota reservation, if its bucket has quotas.
-    pub reservation: Option<ReservationId>,
 }
 
 /// Drops a multipart upload and its parts.

@@ -43,7 +43,7 @@ impl Shard {
 
     fn write(&mut self, bytes: u64) -> Option<QuotaShortage> {
         self.count();
-        match self.quota_account.reserve(BUCKET, Amount { bytes, objects: 1 }) {
+        match self.quota_account.reserve(BUCKET, Amount { bytes, objects: 1 }, &[]) {
             ReserveOutcome::Reserved(id) => {
                 self.writes.push((id, bytes));
                 None
@@ -230,7 +230,8 @@ fn an_overwrite_reserves_no_object() {
     shard.quota_account.set_quotas(&quotas(limit));
     shard.count();
     shard.quota_account.set_allotment(QUOTA, limit, limit);
-    let ReserveOutcome::Reserved(id) = shard.quota_account.reserve(BUCKET, Amount { bytes: 9, objects: 0 })
+    let ReserveOutcome::Reserved(id) =
+        shard.quota_account.reserve(BUCKET, Amount { bytes: 9, objects: 0 }, &[])
     else {
         panic!("bytes are not limited")
     };
@@ -277,7 +278,7 @@ fn changed_quotas_give_the_same_account_as_a_recount() {
             assert_eq!(format!("{:?}", accounts[0].allotments), format!("{:?}", accounts[1].allotments));
             for account in &mut accounts {
                 account.allotments.values_mut().for_each(|part| part.allotment.objects = step);
-                account.reserve(BucketId(step % 4), Amount { bytes: step, objects: 0 });
+                account.reserve(BucketId(step % 4), Amount { bytes: step, objects: 0 }, &[]);
                 account.end(ReservationId(step / 2));
             }
         }

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stria_accounts::Quota;
-use stria_base::Amount;
+use stria_base::BucketId;
+use stria_engine::BucketUsage;
 use stria_http::Query;
 use stria_iam_api::{ApiError, Code, QuotaTask, QuotaUse, Response};
 use stria_meta::{Bucket, Command, Snapshot};
@@ -74,20 +75,24 @@ async fn quotas(request: &Request<'_>, snapshot: &Snapshot, arns: &[&str]) -> Re
     }
     let buckets = BTreeSet::from_iter(arns.iter().flat_map(|arn| snapshot.quotas.buckets_under(arn)));
     let usage = request.state.gateway.bucket_usage(buckets.into_iter().collect()).await;
-    let mut sums: BTreeMap<&str, Amount> = BTreeMap::new();
+    let mut sums: BTreeMap<&str, BucketUsage> = BTreeMap::new();
     for used in usage.ok_or(stria_s3::ErrorCode::ServiceUnavailable)? {
         for arn in snapshot.quotas.of_bucket.get(&used.bucket).into_iter().flatten() {
-            let sum = sums.entry(arn).or_default();
-            *sum = sum.plus(Amount { bytes: used.body_bytes, objects: used.objects });
+            sums.entry(arn).and_modify(|sum| sum.combine(&used, u64::saturating_add)).or_insert(used);
         }
     }
     let one = |arn: &str| {
-        let sum = sums.get(arn).copied().unwrap_or_default();
+        let sum = sums.get(arn).copied().unwrap_or(BucketUsage::empty(BucketId(0)));
         QuotaUse {
             resource: arn.to_owned(),
             quota: snapshot.quotas.limits[arn].into(),
-            used_bytes: sum.bytes,
-            used_objects: sum.objects,
+            used_bytes: sum.amount().bytes,
+            used_objects: sum.amount().objects,
+            noncurrent_versions: sum.noncurrent_versions,
+            delete_markers: sum.delete_markers,
+            history_objects: sum.history_objects,
+            uploads: sum.uploads,
+            small_parts: sum.small_parts,
         }
     };
     Ok(arns.iter().copied().map(one).collect())

@@ -69,6 +69,7 @@ pub(super) async fn delete(request: &Request<'_>, view: LedgerView<'_>) -> Resul
     let condition = delete_object::condition(&DeleteConditions::parse(request.head)?);
     let mut deletion = Deletion::new(request, view.bucket, &Target::of(request), condition);
     deletion.check_owner(request.state).await?;
+    let _room = deletion.reserve_marker(request.state).await?;
     let Written { version, modified_ms, .. } = deletion.append_marker(request.state, view).await?;
     let meta = ObjectMeta { is_delete_marker: true, version, modified_ms, ..ObjectMeta::new(0, [0; 16]) };
     Ok(describe(request, &meta, sha256(&[])))

@@ -2,10 +2,7 @@
 
 use std::pin::pin;
 
-use stria_base::{
-    Amount,
-    limits::{PART_BYTES_MIN, PART_COUNT_MAX},
-};
+use stria_base::limits::{PART_BYTES_MIN, PART_COUNT_MAX};
 use stria_engine::{
     EngineError,
     calls::{
@@ -44,7 +41,6 @@ use crate::{
             },
             store_body::read_and_reauthorize,
         },
-        quota_reservation::QuotaReservation,
     },
 };
 
@@ -106,22 +102,18 @@ async fn write_object<'r>(
         meta.acl = acl::of_completed(bucket, &page.upload.acl);
         meta.lock = object_lock::of_new(request, bucket, meta.lock);
         drop(page);
-        // The object's bytes were already charged to the quota as parts.
-        let room = QuotaReservation::get(state, &upload.locator, Amount { bytes: 0, objects: 1 }).await?;
         let complete = CompleteUpload {
             upload: upload.clone(),
             parts: picked,
             meta: meta.clone(),
             condition: write_condition(&wanted.conditions),
             mode: bucket.settings.versioning,
-            reservation: room.as_ref().map(QuotaReservation::id).transpose()?,
         };
         match state.write(pg, request.cause(bucket.bucket_id()), complete).await {
             Ok(written) => {
-                QuotaReservation::spent(room);
                 return Ok(Ok(CreatedObject::new(request, bucket, meta, &written, None)));
             }
-            Err(EngineError::InvalidPart { .. }) => drop(room),
+            Err(EngineError::InvalidPart { .. }) => {}
             Err(error) => return Ok(Err(error)),
         }
         page = match state.call(pg, all_parts(upload)).await {

@@ -20,6 +20,7 @@ use crate::{
             object_meta::{put_content, stored_algorithm},
         },
         print_upload_id,
+        quota_reservation::{NewRow, QuotaReservation},
     },
 };
 
@@ -47,6 +48,7 @@ pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Fai
     });
     let locator = request.locator(bucket);
     let pg = locator.pg;
+    let _room = QuotaReservation::get(state, &locator, NewRow::Upload, 0).await?;
     let id = state.call(pg, CreateUpload { locator, random: state.env.random(), meta }).await?;
     let mut out = Vec::with_capacity(512);
     create_upload(&mut out, &bucket.name, route.key(), &print_upload_id(id));

@@ -1,6 +1,6 @@
 //! The S3 operation DeleteObject.
 
-use std::sync::Arc;
+use std::{rc::Rc, sync::Arc};
 
 use stria_engine::{
     EngineError,
@@ -27,6 +27,7 @@ use crate::{
     handlers::{
         acl,
         ledger::{self, LedgerView},
+        quota_reservation::{NewRow, QuotaReservation},
     },
 };
 
@@ -100,6 +101,24 @@ impl Deletion {
         Ok(())
     }
 
+    /// Reserves quota for the delete marker, if the deletion puts one. Hold the result until the
+    /// deletion has ended. Any other deletion at most moves a row to history.
+    pub(in crate::handlers) async fn reserve_marker(
+        &self,
+        state: &Rc<CoreState>,
+    ) -> Result<Option<QuotaReservation>, S3Error> {
+        let keeps_versions = self.mode != Versioning::Off || self.ledger.is_some();
+        if !(keeps_versions && matches!(self.version, VersionSelector::Current)) {
+            return Ok(None);
+        }
+        QuotaReservation::get(state, &self.locator, NewRow::DeleteMarker, 0).await.map_err(|failure| {
+            match failure {
+                Failure::Error(error) => error,
+                Failure::Gone => ErrorCode::ServiceUnavailable.into(),
+            }
+        })
+    }
+
     /// Appends a `delete` entry to a ledger.
     pub(in crate::handlers) async fn append_marker(
         self,
@@ -119,9 +138,10 @@ impl Deletion {
     /// Runs the deletion on the owner shard.
     ///
     /// # Errors
-    /// `AccessDenied` for the object of another account, and errors of the engine.
-    pub async fn run(mut self, state: &CoreState) -> Result<Deleted, S3Error> {
+    /// `AccessDenied` for the object of another account, `QuotaExceeded`, and errors of the engine.
+    pub async fn run(mut self, state: &Rc<CoreState>) -> Result<Deleted, S3Error> {
         self.check_owner(state).await?;
+        let _room = self.reserve_marker(state).await?;
         let has_own_condition = self.required_owner.is_some();
         self.commit(state).await.map_err(|error| match error {
             // The client's condition has held. The one that pins the object's owner has failed.

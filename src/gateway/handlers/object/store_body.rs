@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use stria_base::{Amount, KIB, consistency::WriteConsistency, limits::INLINE_BYTES_MAX};
+use stria_base::{KIB, consistency::WriteConsistency, limits::INLINE_BYTES_MAX};
 use stria_engine::calls::ObjectLocator;
 use stria_env::Env;
 use stria_hashlanes::Sha256Span;
@@ -28,7 +28,7 @@ use crate::{
     auth::{consistency::write_level, request::Request},
     conn::{body::Body, error_map::store_error, failure::Failure, stream::ObjectStream},
     context::CoreState,
-    handlers::quota_reservation::QuotaReservation,
+    handlers::quota_reservation::{NewRow, QuotaReservation},
 };
 
 /// Number of bytes that are written to disk at once.
@@ -96,8 +96,8 @@ impl<'a> Destination<'a> {
 
     /// Reserves quota for a body of `length` bytes.
     async fn room(&self, state: &Rc<CoreState>, length: u64) -> Result<Option<QuotaReservation>, Failure> {
-        let amount = Amount { bytes: self.stored_bytes(length), objects: u64::from(!self.is_part) };
-        QuotaReservation::get(state, self.locator, amount).await
+        let row = if self.is_part { NewRow::Part { size: length } } else { NewRow::Object };
+        QuotaReservation::get(state, self.locator, row, self.stored_bytes(length)).await
     }
 }
 

@@ -66,7 +66,7 @@ pub fn used<'u>(
     for bucket in used {
         for arn in quotas.of_bucket.get(&bucket.bucket).into_iter().flatten() {
             if let Some(sum) = sums.get_mut(arn) {
-                *sum = sum.plus(Amount { bytes: bucket.body_bytes, objects: bucket.objects });
+                *sum = sum.plus(bucket.amount());
             }
         }
     }

@@ -15,6 +15,7 @@ use stria_engine::{
 use stria_gateway::{
     auth::request::Request,
     conn::{body::Body, failure::Failure},
+    handlers::quota_reservation::NewRow,
     handlers::remotes,
 };
 use stria_meta::services::{Restore, RestoreChange};
@@ -181,5 +182,5 @@ async fn receive_body(
     let (mut meta, (bucket, _)) = meta.zip(keys::bucket_and_kind(&row.key)).ok_or_else(malformed)?;
     let locator = ObjectLocator { pg, bucket, key: Bytes::new() };
     // There are no quotas before the metadata is installed, so nothing is reserved.
-    Ok(write_body(request.state, (&locator, false), &mut meta, None, frames).await?.0)
+    Ok(write_body(request.state, (&locator, NewRow::None), &mut meta, None, frames).await?.0)
 }

@@ -9,7 +9,9 @@ use stria_engine::{
     rewrite::RowLocator,
     tier::{BodyMove, MoveBody, Restore},
 };
-use stria_gateway::{conn::failure::Failure, context::transit_memory::MemoryShare};
+use stria_gateway::{
+    conn::failure::Failure, context::transit_memory::MemoryShare, handlers::quota_reservation::NewRow,
+};
 use stria_s3::ErrorCode;
 use stria_services::outbox::Delivery;
 
@@ -91,7 +93,8 @@ async fn fetch_bodies(
         let mut reader = version.read(index, None).await?;
         let Some(expected) = reader.tiered_identity() else { continue };
         reader.read_ahead_shares = Some(shares.to_vec());
-        let (body, _quota) = write_body(state, (locator, true), &mut meta.clone(), None, &mut reader).await?;
+        let (body, _quota) =
+            write_body(state, (locator, NewRow::None), &mut meta.clone(), None, &mut reader).await?;
         let row = match version.meta.parts.as_ref().zip(version.parts.get(index)) {
             Some((table, (number, _))) => RowLocator::of_part(locator, table.id, *number),
             None => RowLocator::of_version(locator, meta),

@@ -270,7 +270,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         let listed = router.call(PG, ListParts { upload: upload.clone(), after: 0, parts_max: 9 }).await?;
         let parts = vec![PickedPart { number: 1, meta_hash: listed.parts[0].meta_hash, bytes: 500_000 }];
         let (condition, mode, id) = (WriteCondition::Always, Versioning::Off, upload.id);
-        router.call(PG, CompleteUpload { upload, parts, meta, condition, mode, reservation: None }).await?;
+        router.call(PG, CompleteUpload { upload, parts, meta, condition, mode }).await?;
         let version = VersionSelector::Current;
         let found = router
             .call(PG, Lookup { locator: locator.clone(), version, body: true, range: ReadRange::All })

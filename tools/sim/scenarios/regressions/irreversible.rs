@@ -141,7 +141,6 @@ fn a_write_that_waits_while_versioning_is_enabled_keeps_the_old_object() {
                 meta: ObjectMeta::new(0, [2; 16]),
                 condition,
                 mode: Versioning::Off,
-                reservation: None,
             };
             let write = async {
                 match operation {

@@ -201,8 +201,7 @@ fn a_completion_survives_a_duplicate_of_a_part_but_no_other_content() {
         part(1).run(engine).await?;
         let listed = ListParts { upload: upload.clone(), after: 0, parts_max: 1 }.run(engine).await?;
         let parts = vec![PickedPart { number: 1, meta_hash: listed.parts[0].meta_hash, bytes: 1 }];
-        let complete =
-            CompleteUpload { upload: upload.clone(), parts, meta, condition, mode, reservation: None };
+        let complete = CompleteUpload { upload: upload.clone(), parts, meta, condition, mode };
         part(2).run(engine).await?;
         assert!(matches!(complete.clone().run(engine).await, Err(EngineError::InvalidPart { number: 1 })));
         engine.env().sleep(SECOND_NS).await;

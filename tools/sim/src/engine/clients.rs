@@ -304,7 +304,6 @@ impl EngineBoot {
             meta: meta_of(&object),
             condition: WriteCondition::Always,
             mode: Versioning::Off,
-            reservation: None,
         };
         match self.call(pg, call(&listed)).await {
             Ok(_) => {

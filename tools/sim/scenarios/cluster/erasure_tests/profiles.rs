@@ -89,7 +89,7 @@ fn a_too_wide_part_is_converted_while_its_upload_is_open() {
         assert_eq!(widths(&cluster).await, [(4, 4)]);
         let parts = vec![PickedPart { number: 1, meta_hash, bytes: BYTES }];
         let (condition, mode) = (WriteCondition::Always, Versioning::Off);
-        let complete = CompleteUpload { upload, parts, meta, condition, mode, reservation: None };
+        let complete = CompleteUpload { upload, parts, meta, condition, mode };
         router.call(PG, complete).await.expect("a listing from before the conversion is still valid");
     });
 }

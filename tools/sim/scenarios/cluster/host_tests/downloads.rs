@@ -31,7 +31,7 @@ async fn put_multipart(gateway: &PgClient<SimEnv>) -> Result<(), EngineError> {
     let listed = gateway.call(PG, ListParts { upload: upload.clone(), after: 0, parts_max: 1 }).await?;
     let parts = vec![PickedPart { number: 1, meta_hash: listed.parts[0].meta_hash, bytes: LARGE_BYTES }];
     let (condition, mode) = (WriteCondition::Always, Versioning::Off);
-    let complete = CompleteUpload { upload, parts, meta, condition, mode, reservation: None };
+    let complete = CompleteUpload { upload, parts, meta, condition, mode };
     gateway.call(PG, complete).await.map(drop)
 }
 

@@ -133,8 +133,16 @@ async fn reserve(gateway: &PgClient<SimEnv>, key: u64, bytes: u64) -> Option<(Qu
     let shard = gateway.quota_shard(pg_of(key)).expect("a drive is up");
     for _ in 0..100 {
         let amount = Amount { bytes, objects: 0 };
-        let reserved =
-            gateway.run_on(shard, ReserveQuota { locator: locator(key), amount, reservation: None });
+        let reserved = gateway.run_on(
+            shard,
+            ReserveQuota {
+                locator: locator(key),
+                amount,
+                is_put: true,
+                overdrawn: Vec::new(),
+                reservation: None,
+            },
+        );
         let shortage = match reserved.await.expect("the shard runs").expect("no row is read") {
             ReserveOutcome::Reserved(reservation) => return Some((shard, reservation)),
             ReserveOutcome::Exhausted(shortage) => shortage,

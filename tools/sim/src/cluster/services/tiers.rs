@@ -98,7 +98,6 @@ impl WriteId {
             meta: self.meta(self.part_count() * self.content(0).len()),
             condition,
             mode: Versioning::Off,
-            reservation: None,
         };
         gateway.call(PG, complete).await.map(drop)
     }
