@@ -174,6 +174,8 @@ pub struct Config {
     pub shutdown_timeout_s: u64,
     /// Networks of proxies that are trusted to name the client.
     pub trusted_proxies: Vec<Network>,
+    /// The requests per second that each address may send without valid credentials.
+    pub anonymous_rate: Option<std::num::NonZeroU64>,
     /// Private networks on which the OIDC providers of tenants may be.
     pub oidc_networks: Vec<Network>,
     /// Region for which clients sign; a new bucket gets it when its creator names none.

@@ -464,6 +464,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         connections_max: read.count("connections-max")? as u32,
         shutdown_timeout_s: read.duration("shutdown-timeout")?,
         trusted_proxies: networks(&read, "trusted-proxies")?,
+        anonymous_rate: std::num::NonZeroU64::new(read.count("anonymous-rate")?),
         oidc_networks: networks(&read, "oidc-networks")?,
         region: host_name(&read, "region")?.pop().expect("it has a default"),
         cors_origins: read.many("cors-origins"),

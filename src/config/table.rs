@@ -182,6 +182,13 @@ const SERVER_OPTIONS: &[OptionRow] = &[
         "Trust the client address that these proxies report in X-Forwarded-For or the PROXY protocol; list only proxies that set one of them",
     ),
     row(
+        "anonymous-rate",
+        "N",
+        Kind::Count { min: 0, max: 1_000_000_000 },
+        "0",
+        "Maximum requests per second without valid credentials from each IPv4 address or IPv6 /64 network, on all hosts together; 0 disables the limit",
+    ),
+    row(
         "oidc-networks",
         "CIDR",
         Kind::Texts,

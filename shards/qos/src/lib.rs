@@ -149,6 +149,11 @@ pub struct ConnBudget {
 }
 
 impl ConnBudget {
+    /// Returns the IPv4 address or the IPv6 network from which the current request comes.
+    pub fn address(&self) -> IpAddr {
+        self.address.get()
+    }
+
     /// Records a hash of the user or role that has signed the current request, or 0.
     pub fn set_signer(&self, signer: u64) {
         self.signer.set(signer);

@@ -50,7 +50,7 @@ impl Deref for Admitted<'_> {
 
 /// Records the `signer` of a request for the logs and the statistics, and charges the request to
 /// its access key and account. On the S3 port, `to` receives the record, and `body` gets the key's
-/// bandwidth limit.
+/// bandwidth limit. A request without a signer is charged to its client's address.
 ///
 /// # Errors
 /// `SlowDown`
@@ -60,6 +60,36 @@ pub async fn admit<'a>(
     to: Option<&ReplyTo<'_>>,
     body: Option<&mut Body<'_>>,
 ) -> Result<Option<Admitted<'a>>, S3Error> {
+    if let (Some(to), Some(_)) = (to, signer) {
+        to.set_authenticated();
+    }
+    assign_client(state, signer, to)?;
+    let Some(signer) = signer else {
+        if let Some(to) = to {
+            rate_limit::enforce_anonymous(to).await?;
+        }
+        return Ok(None);
+    };
+    to.inspect(|to| to.note(|subject| subject.signed_by(signer)));
+    if let Some(forwarded) = to.and_then(|to| to.forwarded_signer.as_ref()) {
+        forwarded.set(&signer.principal.canonical_id);
+    }
+    if let Some(rate) = signer.rate {
+        Box::pin(rate_limit::enforce(state, signer.principal.permanent_key(), rate, body)).await?;
+    }
+    Ok(Some(Admitted(signer)))
+}
+
+/// Assigns a request to the share of its signer's account, or else of its address. This is all that
+/// a request with credentials in its body needs until that has arrived.
+///
+/// # Errors
+/// `SlowDown`
+pub fn assign_client(
+    state: &CoreState,
+    signer: Option<&Identity>,
+    to: Option<&ReplyTo<'_>>,
+) -> Result<(), S3Error> {
     state.counters.hot_spots.note_tenant(state.env.runtime().now_ns(), signer.map(|it| &it.principal));
     if let Some(to) = to {
         // The operator's own programs are distinguished by their addresses.
@@ -76,15 +106,7 @@ pub async fn admit<'a>(
             return Err(crate::conn::too_many_requests());
         }
     }
-    let Some(signer) = signer else { return Ok(None) };
-    to.inspect(|to| to.note(|subject| subject.signed_by(signer)));
-    if let Some(forwarded) = to.and_then(|to| to.forwarded_signer.as_ref()) {
-        forwarded.set(&signer.principal.canonical_id);
-    }
-    if let Some(rate) = signer.rate {
-        Box::pin(rate_limit::enforce(state, signer.principal.permanent_key(), rate, body)).await?;
-    }
-    Ok(Some(Admitted(signer)))
+    Ok(())
 }
 
 /// Authorizes a route that shows versions or history. Its key, or else its parameter `prefix`,
@@ -123,11 +145,15 @@ pub async fn admit_route<'a>(
         subject.record_parameters(&Query::new(head.query()), route.query);
     });
     if route.access == Access::Public {
+        rate_limit::enforce_anonymous(to).await?;
         return Ok((request, None));
     }
     let site = authenticate_site(state, head)?;
     let (signer, payload) = match &site {
-        Some(site) => (None, site.payload),
+        Some(site) => {
+            to.set_authenticated();
+            (None, site.payload)
+        }
         None => match bearer::authenticate(state, identities, head, request.peer)? {
             None => authenticate_api_call(state, identities, head, signing_name(head))
                 .map(|(signer, verified)| (Some(signer), verified.payload))?,

@@ -22,7 +22,7 @@ pub mod version_id;
 mod wire;
 
 use std::{
-    cell::{OnceCell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     io,
     net::IpAddr,
     pin::pin,
@@ -50,6 +50,7 @@ use self::{
     body::Body,
     failure::Failure,
     input::{HeadReadError, Input},
+    rate_limit::AnonymousCharge,
     reply::{Reply, ReplyTo},
     wire::Wire,
 };
@@ -342,6 +343,7 @@ async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error, is_he
         path: RefCell::new(None),
         subject: state.logs.subject(state.access_logs.is_enabled()),
         forwarded_signer: None,
+        anonymous_charge: Cell::new(AnonymousCharge::Settled),
     };
     let reply = error_reply(&to, error, None, None);
     let record = RequestRecord { to: &to, head: None, operation: None, error: Some(error) };
@@ -361,6 +363,7 @@ async fn serve_request<H: Handler>(
     let keep = head.keep_alive() && !state.stopping.get();
     let mut after = if keep { Next::Request } else { Next::Close };
     let holder = &input.holder.clone();
+    let is_limited = state.shared.anonymous_rate.is_some() && !H::is_health_check(state, head);
     let mut to = ReplyTo {
         state,
         holder,
@@ -371,9 +374,10 @@ async fn serve_request<H: Handler>(
         path: RefCell::new(None),
         subject: state.logs.subject(state.access_logs.is_enabled()),
         forwarded_signer: input.forwarded_signer.take(),
+        anonymous_charge: Cell::new(if is_limited { AnonymousCharge::Due } else { AnonymousCharge::Settled }),
     };
     let mut operation = None;
-    let outcome = handler.handle(state, input, head, &to, &mut operation).await;
+    let mut outcome = handler.handle(state, input, head, &to, &mut operation).await;
     let is_refused = holder.take_refusal();
     if let Some(mut streamed) = input.streamed.take() {
         if streamed.is_early {
@@ -384,7 +388,10 @@ async fn serve_request<H: Handler>(
         record_request(&record, input, streamed.status, Some(streamed.first_byte_ns));
         return streamed.next;
     }
-    if is_refused {
+    if to.anonymous_charge.get() == AnonymousCharge::Due {
+        outcome = Box::pin(rate_limit::charge_failure(&to, outcome)).await;
+    }
+    if is_refused || to.anonymous_charge.get() == AnonymousCharge::Refused {
         delay_refusal(state, input).await;
     }
     let (mut reply, error) = match outcome {

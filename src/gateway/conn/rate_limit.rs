@@ -1,5 +1,5 @@
 //! Enforces the rate limits of access keys: requests per second, and bytes per second of requests
-//! and responses.
+//! and responses. Requests that prove no identity share a request rate per client address.
 //!
 //! Each limit is a token bucket on one coordinator shard (`stria_pg::limits`), from which every
 //! core prefetches tokens. Requests over the limit are rejected; bytes over the limit are delayed.
@@ -9,14 +9,72 @@ use std::{num::NonZeroU64, rc::Rc};
 
 use stria_accounts::Rate;
 use stria_env::Env;
-use stria_pg::limits::{LimitRequest, LimitResponse, TokenGrant, TokenRequest};
+use stria_pg::limits::{ANONYMOUS_PREFIX, LimitRequest, LimitResponse, TokenGrant, TokenRequest};
 use stria_s3::{ErrorCode, S3Error};
 
-use crate::{conn::body::Body, context::CoreState};
+use crate::{
+    conn::{Outcome, body::Body, failure::Failure, reply::ReplyTo},
+    context::{CoreState, rate_tokens::RateTokens},
+};
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// All cores together prefetch `1 / PREFETCH_DIVISOR` of one second's tokens.
 const PREFETCH_DIVISOR: u64 = 16;
+const KEY_EXCEEDED: &str = "This access key has exceeded its rate limit. Please reduce your request rate.";
+const ANONYMOUS_EXCEEDED: &str = "This address has sent too many requests without valid credentials. Please reduce your request rate, or sign the requests with a valid key.";
+
+/// The standing of a request under the rate limit for anonymous clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AnonymousCharge {
+    /// The request has neither proven an identity nor been charged.
+    Due,
+    /// The request is authenticated or has been charged, or there is no limit.
+    Settled,
+    /// The client has exceeded the limit.
+    Refused,
+}
+
+/// Charges a request that proceeds without an identity to the address of its client, at most once.
+///
+/// # Errors
+/// `SlowDown` if the address is over `--anonymous-rate`.
+pub(crate) async fn enforce_anonymous(to: &ReplyTo<'_>) -> Result<(), S3Error> {
+    match to.state.shared.anonymous_rate {
+        Some(per_second) if to.anonymous_charge.get() == AnonymousCharge::Due => {
+            Box::pin(count_anonymous(to, per_second)).await
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn count_anonymous(to: &ReplyTo<'_>, per_second: NonZeroU64) -> Result<(), S3Error> {
+    let (state, address) = (to.state, to.holder.address().to_string());
+    to.anonymous_charge.set(AnonymousCharge::Settled);
+    count_request(state, &state.anonymous_rates, ANONYMOUS_PREFIX, &address, per_second).await.map_err(
+        |wait_ns| {
+            to.anonymous_charge.set(AnonymousCharge::Refused);
+            state.counters.anonymous_throttled.update(|count| count + 1);
+            slow_down_because(ANONYMOUS_EXCEEDED, wait_ns)
+        },
+    )
+}
+
+/// Charges a request that has failed before it has proven an identity, as with a wrong signature.
+/// Over the limit, `SlowDown` replaces its error. A request is not refused before its credentials
+/// are checked, because an attacker could then lock out the valid clients at the same address.
+pub(super) async fn charge_failure(to: &ReplyTo<'_>, outcome: Outcome) -> Outcome {
+    let is_reusable = match &outcome {
+        Outcome::Reply(reply, is_body_read) if reply.status >= 400 => *is_body_read,
+        Outcome::FailedKeepAlive(_) => true,
+        Outcome::Failed(Failure::Error(_)) => false,
+        Outcome::Reply(..) | Outcome::Failed(Failure::Gone) => return outcome,
+    };
+    match enforce_anonymous(to).await {
+        Ok(()) => outcome,
+        Err(error) if is_reusable => Outcome::FailedKeepAlive(error),
+        Err(error) => Outcome::Failed(error.into()),
+    }
+}
 
 /// Charges a request to the access key `key`, and applies its bandwidth limit to `body`.
 ///
@@ -30,7 +88,7 @@ pub(crate) async fn enforce(
     body: Option<&mut Body<'_>>,
 ) -> Result<(), S3Error> {
     if let Some(per_second) = rate.requests {
-        count_request(state, key, per_second).await?;
+        count_request(state, &state.rates, "requests/", key, per_second).await.map_err(slow_down)?;
     }
     if let Some((per_second, body)) = rate.bytes.zip(body) {
         let pace = BandwidthLimit { state: state.clone(), key: key.into(), per_second, moved: 0 };
@@ -40,9 +98,17 @@ pub(crate) async fn enforce(
     Ok(())
 }
 
-async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> Result<(), S3Error> {
+/// Takes a token of the limit that `prefix` and `key` name. If it has none, returns the wait in
+/// nanoseconds as the error.
+async fn count_request(
+    state: &CoreState,
+    prefetched: &RateTokens,
+    prefix: &str,
+    key: &str,
+    per_second: NonZeroU64,
+) -> Result<(), u64> {
     let now_ns = state.env.mono_ns();
-    let wait_ns = state.rates.with(key, |tokens| {
+    let wait_ns = prefetched.with(key, |tokens| {
         if tokens.requests > 0 {
             tokens.requests -= 1;
             return Some(0);
@@ -51,20 +117,20 @@ async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> 
     });
     match wait_ns {
         Some(0) => return Ok(()),
-        Some(wait_ns) => return Err(slow_down(wait_ns)),
+        Some(wait_ns) => return Err(wait_ns),
         None => {}
     }
-    let (limit, most) = (format!("requests/{key}").into(), prefetch(state, per_second));
+    let (limit, most) = (format!("{prefix}{key}").into(), prefetch(state, per_second));
     let given =
         request_tokens(state, TokenRequest { limit, per_second, least: 1, most, wait_ns_max: 0 }).await;
-    state.rates.with(key, |tokens| match given.count.checked_sub(1) {
+    prefetched.with(key, |tokens| match given.count.checked_sub(1) {
         Some(more) => {
             tokens.requests += more;
             Ok(())
         }
         None => {
             tokens.empty_until_ns = now_ns + given.wait_ns;
-            Err(slow_down(given.wait_ns))
+            Err(given.wait_ns)
         }
     })
 }
@@ -84,8 +150,11 @@ async fn request_tokens(state: &CoreState, wanted: TokenRequest) -> TokenGrant {
 }
 
 fn slow_down(wait_ns: u64) -> S3Error {
+    slow_down_because(KEY_EXCEEDED, wait_ns)
+}
+
+fn slow_down_because(text: &'static str, wait_ns: u64) -> S3Error {
     let seconds = wait_ns.div_ceil(SECOND_NS).max(1).to_string();
-    let text = "This access key has exceeded its rate limit. Please reduce your request rate.";
     S3Error::new(ErrorCode::SlowDown, text).with_header("Retry-After", seconds.as_bytes())
 }
 

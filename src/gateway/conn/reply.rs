@@ -4,7 +4,7 @@
 //! Handlers build responses on the accepting core.
 
 use std::{
-    cell::{OnceCell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     rc::Rc,
     sync::Arc,
 };
@@ -17,7 +17,7 @@ use stria_http::response::{self, FieldName, FieldValue};
 use stria_meta::Bucket;
 use stria_qos::{ConnBudget, MemoryReservation};
 
-use super::stream::ObjectStream;
+use super::{rate_limit::AnonymousCharge, stream::ObjectStream};
 use crate::{
     context::CoreState,
     telemetry::logs::{ObjectAccess, Subject},
@@ -107,9 +107,16 @@ pub struct ReplyTo<'a> {
     pub subject: Option<Box<RefCell<Subject>>>,
     /// Receives the signer's account, if the admin port has forwarded the request.
     pub forwarded_signer: Option<stria_peer::limiter::ConnectionSigner>,
+    /// Whether the request still counts against the rate limit for anonymous clients.
+    pub anonymous_charge: Cell<AnonymousCharge>,
 }
 
 impl ReplyTo<'_> {
+    /// Exempts the request from the rate limit for anonymous clients.
+    pub fn set_authenticated(&self) {
+        self.anonymous_charge.set(AnonymousCharge::Settled);
+    }
+
     /// Calls `note` to record details of the request, if a log is enabled.
     pub fn note(&self, note: impl FnOnce(&mut Subject)) {
         if let Some(subject) = &self.subject {

@@ -130,6 +130,8 @@ pub struct Shared {
     pub refuses_v2: bool,
     /// Whether S3 requests may have signature version 2 in their Authorization header.
     pub accepts_header_v2: bool,
+    /// The requests per second that each address may send without valid credentials.
+    pub anonymous_rate: Option<std::num::NonZeroU64>,
     /// Whether encryption keys of clients (SSE-C) are accepted over plain HTTP.
     pub ssec_over_http: bool,
     /// The encryption of new objects in the buckets that have no default.
@@ -259,6 +261,8 @@ pub struct CoreState {
     pub snapshot_installed: Notify,
     /// The rate-limit tokens that this core has prefetched.
     pub rates: RateTokens,
+    /// Those of anonymous clients, by address. They are apart, so that they displace none of a key.
+    pub anonymous_rates: RateTokens,
     /// Fair sharing of this core among clients.
     pub shares: Rc<FairShare>,
     /// Interrupts the connections that wait for a request, so that they close during shutdown, or

@@ -1,10 +1,11 @@
-//! Rate-limit tokens that this core has prefetched, per access key. See `conn::rate_limit`.
+//! Rate-limit tokens that this core has prefetched, per access key or client address. See
+//! `conn::rate_limit`.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
 use stria_pg::limits::KEYS_MAX;
 
-/// The prefetched tokens of one access key.
+/// The prefetched tokens of one access key or address.
 #[derive(Clone, Copy, Default)]
 pub struct Tokens {
     /// Requests that may still start without contacting the coordinator.
@@ -15,7 +16,7 @@ pub struct Tokens {
     pub bytes: i64,
 }
 
-/// The prefetched tokens of all access keys.
+/// The prefetched tokens of all access keys, or of all addresses.
 #[derive(Default)]
 pub struct RateTokens(RefCell<BTreeMap<Box<str>, Tokens>>);
 

@@ -71,6 +71,7 @@ impl CoreState {
             refused: counters.refused.get(),
             evicted: self.shares.evicted.get(),
             handshakes_failed: counters.handshakes_failed.get(),
+            anonymous_throttled: counters.anonymous_throttled.get(),
             cache: self.cache.borrow().stats(),
             cache_bytes_max: self.cache.borrow().bytes_max(),
             hedged_reads: self.gateway.hedged_reads(),

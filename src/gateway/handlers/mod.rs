@@ -37,7 +37,11 @@ use stria_store::StoreError;
 
 use self::{object::update_encryption::update_object_encryption, site_proxy::ProxiedRequest};
 use crate::{
-    auth::{self, admission::admit, request::Request},
+    auth::{
+        self,
+        admission::{admit, assign_client},
+        request::Request,
+    },
     conn::{
         ConnectionInput, ForwardedClient, Handler, Outcome,
         body::Body,
@@ -135,6 +139,8 @@ async fn handle(
     }
     match ProxiedRequest::admit(state, head).map(Box::new) {
         Ok(proxied) => {
+            // The first site has charged an anonymous client.
+            to.set_authenticated();
             Box::pin(handle_s3(state, input, (&proxied.head, Some(&proxied)), to, operation)).await
         }
         Err(error) => refused(&mut body_of(state, input, head, None), error.into()).await,
@@ -177,7 +183,11 @@ async fn handle_s3(
     let (peer, tls_version) =
         proxied.map_or((anonymous.peer, anonymous.tls_version), ProxiedRequest::connection);
     let mut body = body_of(state, input, head, aws);
-    let signer = match admit(state, signer, Some(to), Some(&mut body)).await {
+    let admitted = match (signer, route.op()) {
+        (None, Op::QueryApi | Op::PostObject) => assign_client(state, None, Some(to)).map(|()| None),
+        _ => admit(state, signer, Some(to), Some(&mut body)).await,
+    };
+    let signer = match admitted {
         Ok(signer) => signer,
         Err(error) => return refused(&mut body, refusal(error.into())).await,
     };

@@ -166,6 +166,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         stop: Notify::default(),
         snapshot_installed: Notify::default(),
         rates: RateTokens::default(),
+        anonymous_rates: RateTokens::default(),
         shares: FairShare::new(shares.budgets(start.shard_count)),
         interrupt_idle: Notify::default(),
     });

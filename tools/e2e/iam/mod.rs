@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod acls;
+mod anonymous_rate;
 pub mod authorization;
 pub mod cluster_access;
 pub mod identities;

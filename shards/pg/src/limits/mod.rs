@@ -1,5 +1,5 @@
 //! Limits that all shards share: quotas of buckets, users and accounts, and rate limits of
-//! access keys.
+//! access keys and anonymous clients.
 //!
 //! Each limit has one coordinator shard, chosen by a hash of the limit's name. The coordinator
 //! hands out parts of the limit, and a shard uses its part without further messages. The module
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::cluster::{ClusterLimits, cluster_usage, request_share};
 pub use self::{
     quotas::{QuotaOutcome, QuotaRequest},
-    rates::{KEYS_MAX, TokenGrant, TokenRequest},
+    rates::{ANONYMOUS_PREFIX, KEYS_MAX, TokenGrant, TokenRequest},
 };
 
 /// A shard's request for a share of a quota or rate limit, sent to the shard that coordinates that
@@ -23,7 +23,7 @@ pub use self::{
 pub enum LimitRequest {
     /// Requests a larger share (allotment) of a quota for the sending shard.
     Quota(QuotaRequest),
-    /// Requests tokens from an access key's rate limit.
+    /// Requests tokens from a rate limit.
     Rate(TokenRequest),
 }
 

@@ -1,4 +1,5 @@
-//! Token buckets for the request and byte rates of access keys.
+//! Token buckets for the request and byte rates of access keys, and the request rates of
+//! anonymous clients.
 //!
 //! Each bucket lives on its coordinator shard, and holds at most one second's worth of tokens.
 
@@ -7,14 +8,18 @@ use std::{cell::RefCell, collections::BTreeMap, num::NonZeroU64};
 use serde::{Deserialize, Serialize};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// Maximum number of token buckets per shard. Beyond it all buckets are reset, which gives each key
-/// one extra second's worth of tokens.
+/// Maximum number of token buckets per shard, for access keys and again for anonymous clients. If
+/// half as many are in use at once, they may be reset, which gives each one extra second's worth of
+/// tokens.
 pub const KEYS_MAX: usize = 10_000;
+/// The start of the name of an anonymous client's limit.
+pub const ANONYMOUS_PREFIX: &str = "anonymous/";
 
-/// Requests tokens from an access key's rate limit.
+/// Requests tokens from a rate limit.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TokenRequest {
-    /// Name of the limit, made of its unit (requests or bytes) and the access key.
+    /// Name of the limit, made of its unit (requests or bytes) and the access key, or of
+    /// [`ANONYMOUS_PREFIX`] and the client's address.
     pub limit: Box<str>,
     /// The limit, in requests or bytes per second.
     pub per_second: NonZeroU64,
@@ -63,14 +68,23 @@ impl TokenBucket {
 
 /// The token buckets that one shard coordinates, by the name of the limit.
 #[derive(Default)]
-pub struct TokenBuckets(RefCell<BTreeMap<Box<str>, TokenBucket>>);
+pub struct TokenBuckets {
+    of_keys: RefCell<BTreeMap<Box<str>, TokenBucket>>,
+    /// These are apart, so that a client with many addresses cannot reset the limits of keys.
+    of_addresses: RefCell<BTreeMap<Box<str>, TokenBucket>>,
+}
 
 impl TokenBuckets {
     /// Takes tokens from the named bucket.
     pub fn take(&self, now_ns: u64, request: &TokenRequest) -> TokenGrant {
-        let mut all = self.0.borrow_mut();
+        let is_anonymous = request.limit.starts_with(ANONYMOUS_PREFIX);
+        let mut all = if is_anonymous { &self.of_addresses } else { &self.of_keys }.borrow_mut();
         if all.len() > KEYS_MAX {
-            all.clear();
+            // A full bucket equals a new one.
+            all.retain(|_, bucket| bucket.spent_ns > now_ns.saturating_sub(SECOND_NS));
+            if all.len() > KEYS_MAX / 2 {
+                all.clear();
+            }
         }
         all.entry(request.limit.clone()).or_default().take(now_ns, request)
     }
@@ -97,6 +111,25 @@ mod tests {
         let refused = bucket.take(begin_ns + 3 * SECOND_NS - 1_000_000, &request(1, 1, 1, 0));
         assert_eq!(refused.count, 0);
         assert!(refused.wait_ns > 0 && refused.wait_ns <= SECOND_NS);
+    }
+
+    #[test]
+    fn many_addresses_take_bounded_memory_and_refill_no_other_bucket() {
+        let buckets = TokenBuckets::default();
+        let take = |now_ns, limit: &str| {
+            buckets.take(now_ns, &TokenRequest { limit: limit.into(), ..request(1, 1, 1, 0) }).count
+        };
+        let flood = |now_ns, addresses: std::ops::Range<usize>| {
+            addresses.map(|nth| take(now_ns, &format!("{ANONYMOUS_PREFIX}{nth}"))).sum::<u64>()
+        };
+        flood(10 * SECOND_NS, 1..KEYS_MAX);
+        let now_ns = 20 * SECOND_NS;
+        assert_eq!((take(now_ns, "requests/key"), flood(now_ns, 0..1)), (1, 1));
+        flood(now_ns, KEYS_MAX..KEYS_MAX + 10);
+        assert_eq!(flood(now_ns, 0..1), 0, "only idle addresses are forgotten");
+        flood(now_ns, 0..3 * KEYS_MAX);
+        assert!(buckets.of_addresses.borrow().len() <= KEYS_MAX + 1);
+        assert_eq!(take(now_ns, "requests/key"), 0);
     }
 
     #[test]

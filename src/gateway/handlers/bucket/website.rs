@@ -25,6 +25,7 @@ use crate::{
     conn::{
         ConnectionInput, Outcome, body_of,
         failure::Failure,
+        rate_limit,
         reply::{Reply, ReplyTo, field},
     },
     context::CoreState,
@@ -73,6 +74,7 @@ fn route_of<'a>(op: Op, bucket: &'a str, key: Option<&'a str>) -> Route<'a> {
 }
 
 async fn visit(request: &Request<'_>) -> Result<Reply, Failure> {
+    rate_limit::enforce_anonymous(request.to).await?;
     let (website, key) = match website_of(request) {
         Ok(found) => found,
         Err(error) => return Ok(error_page(request, &error, None)),

@@ -24,7 +24,7 @@ use stria_s3::{ErrorCode, config::settings::POLICY};
 use super::{logins, quotas, topics};
 use crate::{
     auth::{self, request::Request},
-    conn::{body::Body, failure::Failure, reply::Reply},
+    conn::{body::Body, failure::Failure, rate_limit, reply::Reply},
     context::control::ControlRequest,
     handlers::object::store_body::read_form,
     telemetry::logs::ChangeRecord,
@@ -46,6 +46,7 @@ pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Rep
     // revoked.
     let identities = request.state.identities_with(token_of(request.head).as_deref());
     let outcome = if is_web_identity(&form) {
+        rate_limit::enforce_anonymous(request.to).await?;
         let request = &Request { identities: &identities, ..*request };
         match UserLogin::read(&form) {
             Ok(Some(login)) if logins::is_offered(request, &login) => {

@@ -40,6 +40,12 @@ const METRICS: &[Metric] = &[
     ("stria_tls_handshakes_failed_total", "Connections whose TLS handshake failed.", Counter, |r| {
         r.handshakes_failed as f64
     }),
+    (
+        "stria_anonymous_requests_throttled_total",
+        "Requests without valid credentials that exceeded the rate limit of their address.",
+        Counter,
+        |r| r.anonymous_throttled as f64,
+    ),
     ("stria_requests_unrouted_total", "Requests that matched no S3 operation.", Counter, |r| {
         r.unrouted as f64
     }),

@@ -105,6 +105,8 @@ pub struct Counters {
     pub refused: Cell<u64>,
     /// Number of connections whose TLS handshake failed.
     pub handshakes_failed: Cell<u64>,
+    /// Number of requests that the rate limit for anonymous clients has refused.
+    pub anonymous_throttled: Cell<u64>,
     /// Number of changes of buckets and their configurations that requests requested.
     pub bucket_changes: Cell<u64>,
     /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of
@@ -177,6 +179,8 @@ pub struct CoreReport {
     pub evicted: u64,
     /// Number of connections whose TLS handshake failed.
     pub handshakes_failed: u64,
+    /// Number of requests that the rate limit for anonymous clients has refused.
+    pub anonymous_throttled: u64,
     /// Body cache statistics: bytes in use, hits and misses.
     pub cache: (usize, u64, u64),
     /// The current limit of the core's partition of the body cache, in bytes.

@@ -210,6 +210,7 @@ fn shared(
         admin_port: (host.admin_address.port(), config.admin_tls),
         keyring: identity.keyring.clone(),
         is_tls: config.tls.is_some(),
+        anonymous_rate: config.anonymous_rate,
         refuses_v2: !config.presigned_v2,
         accepts_header_v2: config.signature_v2,
         ssec_over_http: config.ssec_over_http,
