@@ -20,7 +20,7 @@ use stria_meta::{
     raft::RaftReset,
     recovery::{RecoverError, buckets_using, without_lost_drives},
 };
-use stria_peer::{identity::Identity, join::fetch_heartbeats};
+use stria_peer::{identity::Identity, join::fetch_heartbeats, operator_ca::SharedCertificate};
 use stria_placement::{ClusterMap, DriveId, DriveNames, DriveState, HostId};
 use stria_supervisor::{Heartbeat, disaster::pgs_without_quorum};
 
@@ -213,8 +213,13 @@ fn probe(
         "the cluster secret is needed to ask the other hosts\nhint: pass the options of `stria serve`",
     )?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let heartbeats = runtime.block_on(fetch_heartbeats(addresses, &Identity::new(HostId(local.0), &secret)));
+    let files = config.cluster.as_ref().and_then(|cluster| cluster.certificate.clone());
+    let certificate = files.map(|mut files| files.load()).transpose()?.map(SharedCertificate::new);
+    let identity = Identity::with_options(HostId(local.0), &secret, 0, certificate.as_ref());
+    let heartbeats = runtime.block_on(fetch_heartbeats(addresses, &identity));
     runtime.shutdown_background();
+    let heartbeats =
+        heartbeats.map_err(|error| format!("cannot ask {error}\nhint: pass the options of `stria serve`"))?;
     Ok(heartbeats.into_iter().map(|heartbeat| (heartbeat.drive, heartbeat)).collect())
 }
 

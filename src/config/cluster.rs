@@ -25,6 +25,7 @@ use super::{
     Sync,
     host_id::GivenHostId,
     resolve::{ConfigError, DEFAULT, Reader},
+    tls::{CertificateFiles, HostCertificateFiles},
 };
 
 /// The smallest cluster that tolerates a host failure.
@@ -106,6 +107,8 @@ pub struct ClusterConfig {
     pub secret_file: Option<PathBuf>,
     /// The join token. It has no effect once the host has joined.
     pub token: Option<JoinToken>,
+    /// The files of the host's certificate from the operator's CA, if it has one.
+    pub certificate: Option<HostCertificateFiles>,
 }
 
 impl ClusterConfig {
@@ -226,6 +229,7 @@ pub(super) fn read(
         secret,
         secret_file,
         token,
+        certificate: certificate(read)?,
     };
     check_roles(&config)?;
     if drives.is_some() { Ok(Some(config)) } else { config.with_stored_secret(&data).map(Some) }
@@ -275,8 +279,40 @@ fn check_roles(config: &ClusterConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
+/// Reads the options about certificates from the operator's CA.
+fn certificate(read: &Reader<'_>) -> Result<Option<HostCertificateFiles>, ConfigError> {
+    let given = |name| read.text(name).filter(|(text, _)| !text.is_empty());
+    let path = |name| given(name).map(|(path, _)| PathBuf::from(path));
+    let parse_name = |given: (String, String)| match given.0.clone().try_into() {
+        Ok(name) => Ok(name),
+        Err(_) => Reader::wrong("node-tls-name", given, "use a DNS name without wildcards".to_owned()),
+    };
+    let name: Option<rustls::pki_types::ServerName<'static>> =
+        given("node-tls-name").map(parse_name).transpose()?;
+    let why = match (path("node-tls-cert"), path("node-tls-key"), path("node-tls-ca")) {
+        (_, _, None) if name.is_some() => {
+            "--node-tls-name is set, but no CA\nhint: set --node-tls-ca, without which no certificate is verified"
+        }
+        (None, None, None) => return Ok(None),
+        (Some(certificate), Some(key), authorities) => {
+            return Ok(Some(HostCertificateFiles::new(
+                CertificateFiles::new(&certificate, &key),
+                authorities,
+                name,
+            )));
+        }
+        _ => "this host lacks its certificate or its key\nhint: set both --node-tls-cert and --node-tls-key",
+    };
+    Err(ConfigError::Cluster(why))
+}
+
 /// Rejects the options that only a host in a cluster may have.
 fn check_standalone(read: &Reader<'_>) -> Result<(), ConfigError> {
+    if certificate(read)?.is_some() {
+        return Err(ConfigError::Cluster(
+            "--node-tls-cert is set, but no seeds\nhint: also set --seeds, --node-id and the cluster secret; for the HTTPS of clients, use --tls-cert",
+        ));
+    }
     let number = read.text("node-id");
     let is_meant = number.is_some() && has_secret(read);
     // Other software also sets `NODE_ID`, so that variable alone is not an error.

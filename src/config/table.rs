@@ -620,6 +620,28 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
             "Join a cluster with a token from `stria cluster token`, instead of seeds and a secret; a token is valid for one hour",
         )
     },
+    row(
+        "node-tls-cert",
+        "FILE",
+        Kind::Path,
+        "",
+        "PEM certificate chain from your own CA, which this host presents to other hosts; reloaded when the file changes",
+    ),
+    row("node-tls-key", "FILE", Kind::Path, "", "PEM private key for --node-tls-cert"),
+    row(
+        "node-tls-ca",
+        "FILE",
+        Kind::Path,
+        "",
+        "Require of other hosts a certificate from one of the CAs in this PEM file, in addition to the cluster secret or a join token; reloaded when the file changes",
+    ),
+    row(
+        "node-tls-name",
+        "NAME",
+        Kind::Text,
+        "",
+        "Require that the certificates of all hosts are valid for this DNS name, if the CA also issues others",
+    ),
     OptionRow {
         alias: "MINIO_ROOT_USER",
         ..row(

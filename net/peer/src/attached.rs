@@ -144,6 +144,12 @@ impl PeerConnections {
         Self { host, drive, view: watch::Sender::default(), detached: Cancellation::default() }
     }
 
+    /// Returns the settings of the host's port.
+    #[must_use]
+    pub fn port_options(&self) -> &crate::PortOptions {
+        &self.host.options
+    }
+
     /// Attaches the drive to the port. `bundle` is what it hands to joining drives.
     ///
     /// # Errors

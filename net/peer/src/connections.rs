@@ -34,6 +34,7 @@ use crate::{
     frames::{self, BODY_BYTES_MAX, Message, MessageKind},
     heartbeats::{HeartbeatCodec, HostHeartbeat},
     identity,
+    operator_ca::{HostCertificate, SharedCertificate, warn_of_refusal},
     port::AttachedDrives,
     socket::{PeerSocket, connect_tcp},
     trust::{CertificateId, PeerProcess},
@@ -46,6 +47,8 @@ const REFUSAL_PROBE_INTERVAL: Duration = Duration::from_millis(25);
 const REFUSAL_PROBES_MAX: u32 = 4;
 /// A discovered address is forgotten unless it is reported again within this time.
 const DISCOVERED_ADDRESS_TTL: Duration = Duration::from_secs(5);
+/// The pause between two checks whether a peer has seen this host's current certificate.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of requests that wait to be written to one connection.
 const QUEUE_CAPACITY: usize = 256;
 
@@ -172,6 +175,7 @@ async fn maintain_connection(address: String, endpoint: Rc<Endpoint>, connection
         if is_refused && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(%address, %error, "rejected a peer");
         }
+        warn_of_refusal(&address, &error);
         endpoint
             .update_hosts(|hosts| drop(hosts.connection_errors.insert(address.clone(), error.to_string())));
         sleep(RECONNECT_DELAY).await;
@@ -229,6 +233,7 @@ async fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
 /// process.
 async fn dial(address: &str, endpoint: &Endpoint) -> Result<Option<OutboundConnection>, PeerError> {
     let (options, sent_at) = (&endpoint.host.options, mono_now());
+    let presented = options.certificate.as_ref().map(SharedCertificate::current);
     let socket = endpoint.network.connect(address).await?;
     let mut stream = start_tls(socket, CONTROL_CHANNEL, endpoint.credentials.identity.client.clone()).await?;
     let dialed = stream.get_ref().0.peer_addr()?;
@@ -252,13 +257,36 @@ async fn dial(address: &str, endpoint: &Endpoint) -> Result<Option<OutboundConne
         return Ok(None);
     }
     let process = endpoint.processes.get(peer.id, certificate);
+    process.set_chain(stream.get_ref().1.peer_certificates());
     process.add_proofs(&response.proofs)?;
     Ok(Some(OutboundConnection {
         stream,
         process,
         codec,
+        presented,
         handshake: HeartbeatExchange { senders, sent_at, response },
     }))
+}
+
+/// Shakes hands with the host at `address` whenever this host's certificate from the operator's CA
+/// is no longer the one `presented`. The peer then keeps the open connections beyond the end of the
+/// old certificate. Never returns.
+async fn present_renewals(address: &str, endpoint: &Endpoint, presented: Option<Arc<HostCertificate>>) {
+    let Some((shared, mut presented)) = endpoint.host.options.certificate.as_ref().zip(presented) else {
+        return std::future::pending().await;
+    };
+    loop {
+        sleep(RENEWAL_INTERVAL).await;
+        let current = shared.current();
+        if Arc::ptr_eq(&current, &presented) {
+            continue;
+        }
+        match timeout(HEARTBEAT_TIMEOUT, Box::pin(dial(address, endpoint))).await {
+            Ok(Ok(_)) => presented = current,
+            Ok(Err(error)) => warn_of_refusal(address, &error),
+            Err(_) => {}
+        }
+    }
 }
 
 /// Records that dialing `address` reached this process itself.
@@ -312,13 +340,15 @@ struct OutboundConnection {
     stream: TlsStream<Box<dyn PeerSocket>>,
     process: Rc<PeerProcess>,
     codec: HeartbeatCodec,
+    /// The certificate from the operator's CA that this host had before the handshake.
+    presented: Option<Arc<HostCertificate>>,
     handshake: HeartbeatExchange,
 }
 
 impl OutboundConnection {
     /// Carries requests and heartbeats until the connection fails.
     async fn run(self, address: &str, endpoint: &Endpoint, connections: &OpenConnections) {
-        let Self { stream, process, mut codec, handshake } = self;
+        let Self { stream, process, mut codec, presented, handshake } = self;
         let (requests, mut queue) = mpsc::channel(QUEUE_CAPACITY);
         let connection = ConnectionHandle { address: address.into(), requests };
         let (host, process_id) = (handshake.response.header.id, handshake.response.header.process_id);
@@ -356,6 +386,7 @@ impl OutboundConnection {
                 let Ok(Ok(response)) = timeout(HEARTBEAT_TIMEOUT, call).await else { return };
                 let Ok(response) = codec.decode(&response, &endpoint.drive_tables) else { return };
                 if (response.header.id, response.header.process_id) != (host, process_id)
+                    || process.check_certificate().is_err()
                     || process.add_proofs(&response.proofs).is_err()
                 {
                     return;
@@ -365,6 +396,11 @@ impl OutboundConnection {
             }
         };
         // Returning drops `pending`, which fails all outstanding requests.
-        tokio::select! { () = write_requests => {}, () = read_responses => {}, () = send_heartbeats => {} }
+        tokio::select! {
+            () = write_requests => {}
+            () = read_responses => {}
+            () = send_heartbeats => {}
+            () = present_renewals(address, endpoint, presented) => {}
+        }
     }
 }

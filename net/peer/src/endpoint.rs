@@ -77,7 +77,11 @@ pub(crate) async fn run(
     drop(attached.wait_for(|_| host.credentials.get().is_some()).await);
     let credentials = host.credentials.get().expect("the wait has ended").clone();
     let endpoint = Rc::new(Endpoint {
-        processes: PeerProcesses::new(&credentials.secret, credentials.identity.trusted.clone()),
+        processes: PeerProcesses::new(
+            &credentials.secret,
+            &credentials.identity,
+            host.options.certificate.clone(),
+        ),
         member: RefCell::default(),
         credentials,
         initial_drives: Arc::new(host.options.initial_drives.iter().copied().collect()),

@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr};
 use rustls::{AlertDescription, CertificateError};
 use stria_placement::{DriveId, HostId};
 
-use crate::trust::Distrust;
+use crate::{operator_ca::CertificateProblem, trust::Distrust};
 
 /// The reason why a connection to a peer could not be established or was closed.
 #[derive(Debug, thiserror::Error)]
@@ -22,6 +22,12 @@ pub(crate) enum PeerError {
     Disconnected,
     #[error("the peer has a different cluster secret")]
     DifferentSecret,
+    #[error("the peer's certificate {0}; {hint}", hint = .0.hint())]
+    Certificate(CertificateProblem),
+    #[error(
+        "the peer has refused this host's certificate; set --node-tls-cert to a valid one from a CA in the peer's --node-tls-ca (see docs/how-to/host-certificates.md)"
+    )]
+    CertificateRefused,
     #[error(
         "the peer runs an incompatible release; install the same release on both (see docs/how-to/upgrade.md)"
     )]
@@ -58,6 +64,13 @@ pub(crate) enum PeerError {
     Distrust(#[from] Distrust),
 }
 
+impl PeerError {
+    /// Whether one end has refused the other for its certificate from the operator's CA.
+    pub fn concerns_certificate(&self) -> bool {
+        matches!(self, Self::Certificate(_) | Self::CertificateRefused)
+    }
+}
+
 impl From<io::Error> for PeerError {
     fn from(error: io::Error) -> Self {
         match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
@@ -68,6 +81,13 @@ impl From<io::Error> for PeerError {
             Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => {
                 Self::IncompatibleRelease
             }
+            Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) => {
+                let problem = other.0.downcast_ref::<CertificateProblem>().cloned();
+                problem.map_or(Self::Io(error), Self::Certificate)
+            }
+            Some(rustls::Error::AlertReceived(
+                AlertDescription::CertificateUnknown | AlertDescription::CertificateRequired,
+            )) => Self::CertificateRefused,
             _ => Self::Io(error),
         }
     }

@@ -16,6 +16,9 @@
 //!
 //! A new host that has only a join token has no certificate. It can connect only to the join
 //! channel.
+//!
+//! On all channels, hosts may also require a certificate from an
+//! [`operator_ca`](crate::operator_ca).
 
 use std::sync::Arc;
 
@@ -26,10 +29,10 @@ use rcgen::{
 };
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
-    client::verify_server_name,
+    client::{Resumption, verify_server_name},
     crypto::aws_lc_rs as provider,
     pki_types::{CertificateDer, Der, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName},
-    server::{ParsedCertificate, WebPkiClientVerifier},
+    server::{NoServerSessionStorage, ParsedCertificate},
     version::TLS13,
 };
 use stria_base::Secret;
@@ -38,6 +41,7 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use crate::{
+    operator_ca::{ClientVerifier, EndorsedKey, ServerVerifier, SharedCertificate},
     secret::{self, SECRETS_MAX, derive_key},
     trust::{CertificateId, TrustedHosts},
 };
@@ -70,7 +74,8 @@ pub struct Identity {
     pub guest: Arc<ClientConfig>,
     /// The configuration for inbound connections, which requires a client certificate.
     pub server: Arc<ServerConfig>,
-    /// The configuration for the join channel, which requires no client certificate.
+    /// The configuration for the join channel, which requires no client certificate under the
+    /// cluster secret.
     pub join_server: Arc<ServerConfig>,
     /// The id of the host's certificate.
     pub certificate: CertificateId,
@@ -119,23 +124,33 @@ impl Identity {
     /// If the kernel provides no random bytes.
     #[must_use]
     pub fn new(host: HostId, secret: &Secret) -> Self {
-        Self::with_restore_id(host, secret, 0)
+        Self::with_options(host, secret, 0, None)
     }
 
-    /// Like [`Self::new`], in a cluster that was recovered from copies unless `restore_id` is 0.
+    /// Like [`Self::new`], in a cluster that was recovered from copies unless `restore_id` is 0,
+    /// and with the certificate from the `operator`'s CA if there is one.
     ///
     /// # Panics
     /// If the kernel provides no random bytes.
     #[must_use]
-    pub fn with_restore_id(host: HostId, secret: &Secret, restore_id: u64) -> Self {
+    pub fn with_options(
+        host: HostId,
+        secret: &Secret,
+        restore_id: u64,
+        operator: Option<&SharedCertificate>,
+    ) -> Self {
         let protocol = match restore_id {
             0 => PROTOCOL.to_vec(),
             id => [PROTOCOL, format!("/{id:016x}").as_bytes()].concat(),
         };
         let authorities = Vec::from_iter(secret::each(secret).map(|secret| authority(&secret)));
         let (key, chain) = issue_certificate(host, &authorities);
-        let key = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
         let certificate = CertificateId::of(Some(&chain)).expect("the chain is not empty");
+        let key = EndorsedKey::new(
+            chain,
+            PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der())),
+            operator,
+        );
 
         let mut roots = RootCertStore::empty();
         for authority in &authorities {
@@ -148,25 +163,36 @@ impl Identity {
         let provider = Arc::new(provider);
         const SUPPORTED: &str = "the provider has TLS 1.3 and Ed25519";
         let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
-        let client = client.expect(SUPPORTED).with_root_certificates(roots.clone());
-        let mut client = client.with_client_auth_cert(chain.clone(), key()).expect(SUPPORTED);
+        let verifier = ServerVerifier::new(roots.clone(), operator);
+        let client = client.expect(SUPPORTED).dangerous().with_custom_certificate_verifier(verifier);
+        let mut client = client.with_client_cert_resolver(key.clone());
+        // A resumed session would skip certificates that have expired or changed.
+        if operator.is_some() {
+            client.resumption = Resumption::disabled();
+        }
         let mut guest = client.clone();
         guest.alpn_protocols = vec![GUEST_PROTOCOL.to_vec()];
         client.alpn_protocols = vec![protocol.clone()];
-        let peers =
-            WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build().expect(SUPPORTED);
-        let settings = || {
-            let settings = ServerConfig::builder_with_provider(provider.clone());
-            settings.with_protocol_versions(&[&TLS13]).expect(SUPPORTED)
+        // Each configuration has its own session cache. A shared one would let a client resume a
+        // session without a certificate on a channel that requires one.
+        let server_config = |verifier: ClientVerifier, protocols| {
+            let server =
+                ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
+            let server = server.expect(SUPPORTED).with_client_cert_verifier(Arc::new(verifier));
+            let mut server = server.with_cert_resolver(key.clone());
+            server.alpn_protocols = protocols;
+            if operator.is_some() {
+                server.session_storage = Arc::new(NoServerSessionStorage {});
+                server.send_tls13_tickets = 0;
+            }
+            server
         };
-        let server = settings().with_client_cert_verifier(peers);
-        let mut server = server.with_single_cert(chain.clone(), key()).expect(SUPPORTED);
-        server.alpn_protocols = vec![protocol, GUEST_PROTOCOL.to_vec()];
-        // Do not clone `server`. A shared session cache would let a client resume a session without
-        // a certificate on a channel that requires one.
-        let mut join_server =
-            settings().with_no_client_auth().with_single_cert(chain, key()).expect(SUPPORTED);
-        join_server.alpn_protocols = vec![JOIN_PROTOCOL.to_vec()];
+        let server = server_config(
+            ClientVerifier::of_members(roots, operator),
+            vec![protocol, GUEST_PROTOCOL.to_vec()],
+        );
+        let join_server =
+            server_config(ClientVerifier::Joining(operator.cloned()), vec![JOIN_PROTOCOL.to_vec()]);
         let preamble_key = |secret| {
             hmac::Key::new(hmac::HMAC_SHA256, &derive_key(&secret, b"connection to a data core")[..])
         };
@@ -235,9 +261,12 @@ fn authority_params(name: &str, depth: u8) -> CertificateParams {
 }
 
 /// Returns the client configuration for the join channel. It trusts only the CA with this public
-/// key.
+/// key. It presents the certificate from the `operator`'s CA, and applies its rules.
 #[must_use]
-pub fn join_client_config(authority_key: &[u8; KEY_BYTES]) -> Arc<ClientConfig> {
+pub fn join_client_config(
+    authority_key: &[u8; KEY_BYTES],
+    operator: Option<&SharedCertificate>,
+) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     // Rebuild the CA certificate from a dummy one by replacing its public key. The CA certificates
     // of all clusters differ only in that key, which ends the SubjectPublicKeyInfo.
@@ -246,7 +275,12 @@ pub fn join_client_config(authority_key: &[u8; KEY_BYTES]) -> Arc<ClientConfig> 
     *key = Der::from([&key[..key.len() - KEY_BYTES], authority_key].concat());
     let client = ClientConfig::builder_with_provider(Arc::new(provider::default_provider()));
     let client = client.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
-    let mut client = client.with_root_certificates(roots).with_no_client_auth();
+    let client =
+        client.dangerous().with_custom_certificate_verifier(ServerVerifier::new(Arc::new(roots), operator));
+    let mut client = match operator {
+        Some(operator) => client.with_client_cert_resolver(operator.for_joining()),
+        None => client.with_no_client_auth(),
+    };
     client.alpn_protocols = vec![JOIN_PROTOCOL.to_vec()];
     Arc::new(client)
 }
@@ -267,7 +301,7 @@ fn authority(secret: &Secret) -> CertifiedIssuer<'static, KeyPair> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use rustls::{ClientConnection, Connection, ServerConnection};
 
     use super::*;
@@ -286,7 +320,7 @@ mod tests {
         handshake_with(client, &server.server, name)
     }
 
-    fn handshake_with(
+    pub(crate) fn handshake_with(
         client: Arc<ClientConfig>,
         server: &Arc<ServerConfig>,
         name: ServerName<'static>,
@@ -347,7 +381,7 @@ mod tests {
 
     #[test]
     fn a_cluster_that_was_recovered_from_copies_connects_only_to_itself() {
-        let restored = |host, id| Identity::with_restore_id(HostId(host), &Secret("secret".into()), id);
+        let restored = |host, id| Identity::with_options(HostId(host), &Secret("secret".into()), id, None);
         for (ours, theirs) in [(0, 7), (7, 0), (7, 8), (7, 7)] {
             let (one, two) = (restored(1, ours), restored(2, theirs));
             assert_eq!(handshake(one.client, &two, any_peer_server_name()).is_ok(), ours == theirs);
@@ -371,7 +405,7 @@ mod tests {
     fn a_joining_host_verifies_its_cluster_and_can_use_only_the_join_channel() {
         const SECRET: &str = "0123456789abcdef0123456789abcdef";
         let (two, foreign) = (identity(2, SECRET), identity(2, "another secret of a good length."));
-        let joining = join_client_config(&authority_key(&Secret(SECRET.into())));
+        let joining = join_client_config(&authority_key(&Secret(SECRET.into())), None);
         assert_eq!(
             handshake_with(joining.clone(), &two.join_server, any_peer_server_name()),
             Ok((true, false))

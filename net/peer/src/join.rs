@@ -35,6 +35,7 @@ use crate::{
     frames::{self, Envelope, Message, MessageKind, to_json},
     heartbeats::{HeartbeatCodec, HostHeader, HostHeartbeat},
     identity::{self, Identity},
+    operator_ca::{SharedCertificate, warn_of_refusal},
     token::{JoinToken, TokenError},
     trust::{CertificateId, Distrust},
 };
@@ -71,6 +72,9 @@ pub enum RedeemError {
     /// A host of the cluster rejected the token.
     #[error("the cluster rejected the join token: {0}; create a new one with `stria cluster token`")]
     Rejected(#[source] TokenError),
+    /// A host and this one do not accept each other's certificates from the operator's CA.
+    #[error("cannot join through {0}")]
+    Certificate(String),
     /// No host responded. The text lists each address with its error.
     #[error(
         "no host of the cluster responded: {0}; check that the hosts are running and their peer ports are reachable. If their addresses or the cluster secret have changed, create a new token with `stria cluster token`"
@@ -120,7 +124,8 @@ pub async fn fetch_bundle(
     for seed in seeds {
         let (identity, key) = (identity.clone(), key.clone());
         requests.spawn(async move {
-            let (mut stream, peer) = handshake(&seed, &identity, Some((drive, &key))).await.ok()?;
+            let connected = handshake(&seed, &identity, Some((drive, &key))).await;
+            let (mut stream, peer) = connected.inspect_err(|error| warn_of_refusal(&seed, error)).ok()?;
             let request = Envelope { source: drive, target: peer.header.id.first_drive() }.seal(Vec::new());
             let response = frames::round_trip(&mut stream, MessageKind::Join, request).await.ok()?;
             serde_json::from_slice(&response).ok()
@@ -146,16 +151,24 @@ pub async fn fetch_bundle(
 
 /// Returns the heartbeats of the drives that respond at `addresses`. The caller need not be a
 /// member of the cluster.
-pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Vec<Heartbeat> {
+///
+/// # Errors
+/// The address and the reason, if a certificate from the operator's CA is refused. That host runs,
+/// and must not be taken for lost.
+pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Result<Vec<Heartbeat>, String> {
     let mut requests = JoinSet::new();
     for address in addresses {
         let identity = identity.clone();
-        requests.spawn(timeout(TOKEN_TIMEOUT, async move {
-            handshake(&address, &identity, None).await.map(|(_, peer)| peer.drives)
-        }));
+        requests.spawn(async move {
+            match timeout(TOKEN_TIMEOUT, handshake(&address, &identity, None)).await {
+                Ok(Ok((_, peer))) => Ok(peer.drives),
+                Ok(Err(error)) if error.concerns_certificate() => Err(format!("{address}: {error}")),
+                _ => Ok(Vec::new()),
+            }
+        });
     }
-    let responses = requests.join_all().await.into_iter().flatten().flatten();
-    responses.flatten().map(Arc::unwrap_or_clone).collect()
+    let responses: Vec<_> = requests.join_all().await.into_iter().collect::<Result<_, _>>()?;
+    Ok(responses.into_iter().flatten().map(Arc::unwrap_or_clone).collect())
 }
 
 /// Presents `token` for `drive` to all `seeds` at once. Returns the cluster secret and the join
@@ -168,38 +181,43 @@ pub async fn redeem_token(
     seeds: &[String],
     drive: DriveId,
     key: &DriveKey,
+    certificate: Option<&SharedCertificate>,
 ) -> Result<(Secret, JoinBundle), RedeemError> {
     let (mut requests, mut key) = (JoinSet::new(), key.clone());
     key.invitation = Some(token.invite(drive, &key));
     for seed in seeds {
         let (token, key, seed) = (token.clone(), key.clone(), seed.clone());
+        let tls = identity::join_client_config(&token.authority, certificate);
         requests.spawn(async move {
-            let response = timeout(TOKEN_TIMEOUT, send_join_token(&token, (drive, &key), &seed)).await;
-            response.unwrap_or(Err(PeerError::Timeout)).map_err(|error| match error {
-                PeerError::DifferentSecret => {
-                    format!("{seed} (the token is for another cluster, or the secret has changed)")
-                }
-                error => format!("{seed} ({error})"),
-            })
+            let response = timeout(TOKEN_TIMEOUT, send_join_token(&token, (drive, &key), &seed, tls)).await;
+            (seed, response.unwrap_or(Err(PeerError::Timeout)))
         });
     }
     let (mut rejection, mut errors) = (None, Vec::new());
     while let Some(response) = requests.join_next().await {
-        match response.expect("the task does not panic") {
+        let (seed, response) = response.expect("the task does not panic");
+        match response {
             Ok(TokenResponse::Accepted { secret, bundle, .. }) => return Ok((Secret(secret), bundle)),
-            Ok(TokenResponse::Rejected(error)) => rejection = Some(error),
-            Err(error) => errors.push(error),
+            Ok(TokenResponse::Rejected(error)) => rejection = Some(RedeemError::Rejected(error)),
+            Err(error) if error.concerns_certificate() => {
+                rejection.get_or_insert(RedeemError::Certificate(format!("{seed}: {error}")));
+            }
+            Err(PeerError::DifferentSecret) => {
+                errors.push(format!("{seed} (the token is for another cluster, or the secret has changed)"));
+            }
+            Err(error) => errors.push(format!("{seed} ({error})")),
         }
     }
-    Err(rejection.map_or_else(|| RedeemError::NoResponse(errors.join(", ")), RedeemError::Rejected))
+    Err(rejection.unwrap_or_else(|| RedeemError::NoResponse(errors.join(", "))))
 }
 
 async fn send_join_token(
     token: &JoinToken,
     (drive, key): (DriveId, &DriveKey),
     address: &str,
+    tls: Arc<rustls::ClientConfig>,
 ) -> Result<TokenResponse, PeerError> {
-    let mut stream = connect(address, JOIN_CHANNEL, identity::join_client_config(&token.authority)).await?;
+    let mut stream = connect(address, JOIN_CHANNEL, tls).await?;
     let proof = key.prove(drive, CertificateId::of_session(stream.get_ref().1)?);
     let server = CertificateId::of(stream.get_ref().1.peer_certificates()).ok_or(PeerError::NotInToken)?;
     let is_member = |proof: &Arc<DriveProof>| token.names_member(&proof.key) && proof.is_valid_for(server);

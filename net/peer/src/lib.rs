@@ -15,7 +15,7 @@
 //! other host, and never waits for a drive. A drive plugs in through the [`LocalDrive`] trait, and
 //! reaches siblings and remote drives alike through its [`PeerConnections`]. All certificates
 //! derive from the cluster secret ([`identity`]), and each drive proves its membership with a key
-//! of its own ([`trust`]).
+//! of its own ([`trust`]). Hosts may also require certificates from an [`operator_ca`].
 
 mod addresses;
 mod attached;
@@ -34,6 +34,7 @@ pub mod identity;
 pub mod join;
 pub mod limiter;
 mod listener;
+pub mod operator_ca;
 mod port;
 mod reachability;
 mod routes;

@@ -31,6 +31,7 @@ use crate::{
     identity::{self, PREAMBLE_MAC_BYTES},
     join::{self, JoinBundle},
     limiter::{ClientAddress, ConnectionLimiter, EvictionExemption},
+    operator_ca::warn_of_refusal,
     trust::{Distrust, PeerProcess},
 };
 
@@ -53,10 +54,13 @@ pub(crate) async fn accept_connections(endpoint: Rc<Endpoint>) {
         let Ok(client) = stream.peer_addr() else { continue };
         let endpoint = endpoint.clone();
         let handshake = spawn_local(async move {
-            if let Ok(Ok(Some((peer, stream)))) =
-                timeout(HANDSHAKE_TIMEOUT, dispatch(stream, &endpoint)).await
-            {
-                spawn_local(serve_control_connection(peer, stream, endpoint));
+            match timeout(HANDSHAKE_TIMEOUT, dispatch(stream, &endpoint)).await {
+                Ok(Ok(Some((peer, stream)))) => {
+                    drop(spawn_local(serve_control_connection(peer, stream, endpoint)))
+                }
+                // A client that claims to refuse this host's certificate is not authenticated.
+                Ok(Err(error @ PeerError::Certificate(_))) => warn_of_refusal(client, &error),
+                _ => {}
             }
         });
         let address = ClientAddress::new(client.ip());
@@ -133,6 +137,7 @@ impl InboundPeer {
         if heartbeat.header.id != self.heartbeat.header.id {
             return Err(PeerError::CertificateMismatch(heartbeat.header.id));
         }
+        self.process.check_certificate()?;
         self.process.add_proofs(&heartbeat.proofs)?;
         self.heartbeat = heartbeat;
         self.record_addresses(endpoint);
@@ -160,6 +165,7 @@ async fn control_handshake(
     let certificate = identity::certificate_of_host(stream.get_ref().1.peer_certificates(), header.id);
     let process =
         endpoint.processes.get(header.id, certificate.ok_or(PeerError::CertificateMismatch(header.id))?);
+    process.set_chain(stream.get_ref().1.peer_certificates());
     process.add_proofs(&heartbeat.proofs)?;
     let accepted = stream.get_ref().0.local_addr()?;
     let uses_discovery = endpoint.host.options.discovery.is_some() || header.uses_discovery;

@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     Cancellation, Discovery, PeerConnections, PeerNetwork, attached::AttachedDrive, endpoint,
-    identity::Identity, join::JoinBundle,
+    identity::Identity, join::JoinBundle, operator_ca::SharedCertificate,
 };
 
 /// The settings of a peer port.
@@ -38,6 +38,16 @@ pub struct PortOptions {
     /// them. The list must not change between starts until the cluster exists. Any other drive of
     /// this host only ever joins an existing cluster.
     pub initial_drives: Vec<DriveId>,
+    /// The host's certificate from the operator's CA, if it has one.
+    pub certificate: Option<SharedCertificate>,
+}
+
+impl PortOptions {
+    /// Returns a new identity of the host, for requests from outside its port.
+    #[must_use]
+    pub fn guest_identity(&self, secret: &Secret) -> Identity {
+        Identity::with_options(self.host, secret, 0, self.certificate.as_ref())
+    }
 }
 
 /// The reason why a drive cannot use its host's port. Each message includes the remedy.
@@ -136,7 +146,8 @@ impl Host {
     /// Returns the host's identity. The first call decides the cluster secret and the restore id.
     pub fn identity(&self, secret: &Secret, restore_id: u64) -> Result<Identity, AttachError> {
         let create = || {
-            let identity = Identity::with_restore_id(self.options.host, secret, restore_id);
+            let PortOptions { host, certificate, .. } = &self.options;
+            let identity = Identity::with_options(*host, secret, restore_id, certificate.as_ref());
             HostCredentials { secret: secret.clone(), restore_id, identity }
         };
         let credentials = self.credentials.get_or_init(create);

@@ -221,6 +221,7 @@ fn start_host(host: u16, seeds: &[SocketAddr]) -> PeerPort {
         discovery: None,
         process_id: listener.local_addr().expect("bound").port().into(),
         initial_drives: vec![DriveId(host), DriveId(host + 256)],
+        certificate: None,
     };
     PeerPort::start(listener, options, Vec::new()).expect("starts")
 }
@@ -499,7 +500,7 @@ async fn the_secret_obtains_the_bundle_only_until_a_drive_is_removed() {
     assert_eq!(port.sibling_bundle().map(|(_, bundle)| bundle.pg_count), Some(8));
 
     let (seeds, identity) = (vec![port.local_address().to_string()], Identity::new(HostId(2), &secret()));
-    let heartbeats = fetch_heartbeats(seeds.clone(), &identity).await;
+    let heartbeats = fetch_heartbeats(seeds.clone(), &identity).await.expect("no refusal");
     assert_eq!(Vec::from_iter(heartbeats.iter().map(|heartbeat| heartbeat.drive.0)), [257]);
     assert_eq!(*heartbeats[0].initial_drives, [DriveId(1), DriveId(257)].into(), "drive 1 is still starting");
     let fetch = async |id, key: &DriveKey| {
@@ -520,7 +521,7 @@ async fn the_secret_obtains_the_bundle_only_until_a_drive_is_removed() {
     for (token, is_valid) in
         [(token(258, until_s), false), (token(257, 1), false), (token(257, until_s), true)]
     {
-        let redeemed = redeem_token(&token, &seeds, DriveId(514), &new).await;
+        let redeemed = redeem_token(&token, &seeds, DriveId(514), &new, None).await;
         assert_eq!(redeemed.ok().map(|(secret, _)| secret), is_valid.then(secret));
         new.invitation = Some(token.invite(DriveId(514), &new));
         assert_eq!(
@@ -538,7 +539,8 @@ async fn a_new_drive_takes_no_keys_from_a_host_that_has_only_the_secret() {
     let until_s = crate::clock::now_ms() / 1_000 + 600;
     let token = JoinToken::new(&secret(), &key_of(1), until_s, Vec::new(), &[key_of(2).public()]);
     let refusal =
-        redeem_token(&token, &[port.local_address().to_string()], DriveId(4), &DriveKey::random()).await;
+        redeem_token(&token, &[port.local_address().to_string()], DriveId(4), &DriveKey::random(), None)
+            .await;
     assert!(refusal.is_err_and(|error| error.to_string().contains("none of the members")));
 }
 

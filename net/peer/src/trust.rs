@@ -9,23 +9,27 @@
 //!   the map of a member or of the Raft leader, which may be newer than this host's; or
 //! - not in the map yet, and no removed drive has had one of this host's secrets.
 //!
+//! If this host requires certificates from an [`operator_ca`](crate::operator_ca), the one from the
+//! process's latest handshake must also still be valid.
+//!
 //! A host without a cluster trusts all that know the secret. A process that is not trusted gets
 //! heartbeats, from which it learns why, and nothing else. The decision is made for each control
 //! request, and in each round of heartbeats for the connections of the data cores.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::BTreeMap,
     rc::Rc,
     sync::{Arc, Weak},
+    time::Duration,
 };
 
 use aws_lc_rs::digest::{SHA256, digest};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
 use stria_placement::{ClusterMap, Drive, DriveId, DriveState, HostId};
-use stria_supervisor::reachable_peers;
+use stria_supervisor::{MonoTime, reachable_peers};
 use tokio::sync::watch;
 
 use crate::{
@@ -33,10 +37,14 @@ use crate::{
     clock::{self, mono_now},
     drive_key::{DriveProof, Invitation},
     error::PeerError,
-    identity::KEY_BYTES,
+    identity::{Identity, KEY_BYTES},
+    operator_ca::SharedCertificate,
     secret,
     token::{TokenError, authority_keys},
 };
+
+/// The time after which a peer's certificate from the operator's CA is verified again.
+const VERIFICATION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The SHA-256 of a host's certificate, which is new at every start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,6 +82,9 @@ pub enum Distrust {
         "drive {0} needs a join token, because the host of a removed drive knows the cluster secret\nhint: start its host with --cluster-token and the output of `stria cluster token`, or change the secret"
     )]
     NeedsToken(DriveId),
+    /// The process's certificate from the operator's CA has become invalid since its handshake.
+    #[error("the host's certificate has expired, or its CA is no longer trusted")]
+    InvalidCertificate,
 }
 
 /// The permission of a host to use data connections, which ends when the host loses its trust.
@@ -127,9 +138,37 @@ pub(crate) struct PeerProcess {
     proofs: RefCell<BTreeMap<DriveId, DriveProof>>,
     /// Present while the process was trusted at the last check.
     grant: RefCell<Option<Arc<()>>>,
+    /// The chain of the latest handshake.
+    chain: RefCell<Vec<CertificateDer<'static>>>,
+    /// The time at which `chain` was last verified; `None` once it has failed.
+    verified_at: Cell<Option<MonoTime>>,
 }
 
 impl PeerProcess {
+    /// Records the chain that a handshake has just verified.
+    pub fn set_chain(&self, chain: Option<&[CertificateDer<'static>]>) {
+        self.chain.replace(chain.unwrap_or_default().to_vec());
+        self.verified_at.set(Some(mono_now()));
+    }
+
+    /// Checks that its certificate from the operator's CA, if it needs one, has not become invalid.
+    pub fn check_certificate(&self) -> Result<(), Distrust> {
+        self.verified_at.get().map(drop).ok_or(Distrust::InvalidCertificate)
+    }
+
+    /// Verifies the chain again, if that is due.
+    fn verify_chain(&self, operator: &SharedCertificate) {
+        let (now, chain) = (mono_now(), self.chain.borrow());
+        let is_due =
+            self.verified_at.get().is_some_and(|then| now.duration_since(then) >= VERIFICATION_INTERVAL);
+        let Some((first, rest)) = chain.split_first().filter(|_| is_due) else { return };
+        let verified = operator.current().verify_peer(first, rest, UnixTime::now());
+        self.verified_at.set(verified.is_ok().then_some(now));
+        if let Err(problem) = verified {
+            tracing::warn!(host = %self.host, error = %PeerError::Certificate(problem), "disconnecting a peer");
+        }
+    }
+
     /// Verifies and records the proofs of a heartbeat.
     pub fn add_proofs(&self, proofs: &[Arc<DriveProof>]) -> Result<(), PeerError> {
         let mut known = self.proofs.borrow_mut();
@@ -153,13 +192,24 @@ pub(crate) struct PeerProcesses {
     /// The public keys of the CAs of those secrets.
     authorities: Vec<[u8; KEY_BYTES]>,
     trusted: TrustedHosts,
+    /// The certificate of this process, which connects to itself to learn its address.
+    own: CertificateId,
+    operator: Option<SharedCertificate>,
     processes: RefCell<BTreeMap<CertificateId, Rc<PeerProcess>>>,
 }
 
 impl PeerProcesses {
-    pub fn new(secret: &Secret, trusted: TrustedHosts) -> Self {
+    pub fn new(secret: &Secret, identity: &Identity, operator: Option<SharedCertificate>) -> Self {
+        let (trusted, own) = (identity.trusted.clone(), identity.certificate);
         let authorities = authority_keys(secret);
-        Self { secrets: secret::ids(secret), authorities, trusted, processes: RefCell::default() }
+        Self {
+            secrets: secret::ids(secret),
+            authorities,
+            trusted,
+            own,
+            operator,
+            processes: RefCell::default(),
+        }
     }
 
     /// Checks that the token behind `invitation` admits new drives to the cluster of `map` now.
@@ -172,7 +222,14 @@ impl PeerProcesses {
     pub fn get(&self, host: HostId, certificate: CertificateId) -> Rc<PeerProcess> {
         let mut processes = self.processes.borrow_mut();
         processes.retain(|id, it| *id == certificate || it.host != host || Rc::strong_count(it) > 1);
-        let new = || PeerProcess { certificate, host, proofs: RefCell::default(), grant: RefCell::default() };
+        let new = || PeerProcess {
+            certificate,
+            host,
+            proofs: RefCell::default(),
+            grant: RefCell::default(),
+            chain: RefCell::default(),
+            verified_at: Cell::new(None),
+        };
         processes.entry(certificate).or_insert_with(|| Rc::new(new())).clone()
     }
 
@@ -182,6 +239,7 @@ impl PeerProcesses {
         for proof in process.proofs.borrow().values() {
             decision = decision.or_else(|_| member.map_or(Ok(()), |member| self.check_drive(proof, member)));
         }
+        let decision = process.check_certificate().and(decision);
         let mut grant = process.grant.borrow_mut();
         if grant.is_some() != decision.is_ok() {
             *grant = decision.ok().map(|()| self.trusted.grant(process.certificate));
@@ -192,6 +250,10 @@ impl PeerProcesses {
     /// Checks all processes again, and forgets those that are neither trusted nor connected.
     pub fn check_all(&self, member: Option<&AttachedDrive>) {
         let mut processes = self.processes.borrow_mut();
+        if let Some(operator) = &self.operator {
+            let peers = processes.values().filter(|process| process.certificate != self.own);
+            peers.for_each(|process| process.verify_chain(operator));
+        }
         processes.retain(|_, process| self.check(process, member).is_ok() || Rc::strong_count(process) > 1);
     }
 

@@ -97,6 +97,8 @@ pub struct ServerInfo {
     pub missing_root_keys: Vec<String>,
     /// The keys of encryption at rest.
     pub keyring: Arc<stria_identity::keyring::Keyring>,
+    /// The certificate for the peer port from the operator's CA, if there is one.
+    pub host_certificate: Option<stria_peer::operator_ca::SharedCertificate>,
     /// The random id of this process, with which its write receipts begin.
     pub process_id: String,
     /// The data cores.

@@ -379,6 +379,11 @@ pub(super) async fn metrics(state: &AdminState) -> Response {
         let diverged = cluster.diverged_peers.borrow().len();
         out.gauge("stria_metadata_diverged_drives", help).add(&[], diverged as u64);
     }
+    if let Some(certificate) = &info.host_certificate {
+        let help = "Time at which the host's certificate in --node-tls-cert expires.";
+        out.gauge("stria_host_certificate_expiry_timestamp_seconds", help)
+            .add(&[], certificate.current().not_after.as_secs());
+    }
     let help = "Corrupt or lost metadata stores that were replaced from the other drives or from memory.";
     out.counter("stria_metadata_repairs_total", help).add(&[], stria_meta::repairs::count());
     // Bucket usage is correct only if every core has responded and has loaded its entire index.

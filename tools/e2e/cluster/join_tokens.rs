@@ -147,7 +147,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
         "a refused start leaves no member record behind"
     );
 
-    let join_config = join_client_config(&good.authority);
+    let join_config = join_client_config(&good.authority, None);
     let answered = |kind, body: &[u8]| response(port, JOIN_CHANNEL, &join_config, (kind, body));
     // The key of this proof has signed nothing, as if the proof came from another session.
     let (key, drive) = (DriveKey::random(), stria_placement::DriveId(4));

@@ -21,6 +21,7 @@ pub mod limits;
 mod mirror;
 mod moved_drives;
 mod names;
+mod operator_ca;
 mod packs;
 mod pair;
 pub mod peer_port;

@@ -72,7 +72,7 @@ fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
     let foreign = Identity::new(HostId(2), &Secret("the-secret-of-some-other-cluster!".into()));
     assert_eq!(accepts(&with_certificate_of(&foreign.client), 2), [false; 2], "another authority");
     assert_eq!(
-        accepts(&with_certificate_of(&join_client_config(&authority_key(&secret))), 2),
+        accepts(&with_certificate_of(&join_client_config(&authority_key(&secret), None)), 2),
         [false; 2],
         "no certificate"
     );

@@ -205,7 +205,10 @@ impl WaitingHost {
         };
         match &*held {
             Ok(copy) if self.identity.borrow().is_none() => {
-                self.identity.send_replace(copy.secret().map(|secret| Identity::new(self.host.id, secret)));
+                let (host, certificate) = (self.host.id, self.host.certificate());
+                self.identity.send_replace(
+                    copy.secret().map(|secret| Identity::with_options(host, secret, 0, certificate)),
+                );
             }
             Ok(_) => {}
             Err(problem) => tracing::warn!(drive = %drive.member.spec, problem, "cannot use this copy"),

@@ -10,8 +10,8 @@ use stria_base::{Credentials, Secret, hash::hash64};
 use stria_config::ClusterConfig;
 use stria_datadir::{DataDir, DataDirError, RESTORE_FILE, RestoreRecord, read_credentials};
 use stria_peer::{
-    Cancellation, PeerPort, block_on_and_shut_down, drive_key::DriveKey, identity::Identity,
-    join::JoinBundle, secret, trust::Distrust,
+    Cancellation, PeerPort, block_on_and_shut_down, drive_key::DriveKey, join::JoinBundle, secret,
+    trust::Distrust,
 };
 use stria_placement::MapError;
 use stria_sse::RootKeys;
@@ -88,7 +88,7 @@ pub fn fetch_bundle(
     cancellation: &Cancellation,
 ) -> Result<Option<JoinBundle>, ServeError> {
     let of_sibling = || port.sibling_bundle().filter(|(secret, _)| secret == config.secret());
-    let identity = Identity::new(port.options().host, config.secret());
+    let identity = port.options().guest_identity(config.secret());
     block_on(cancellation, async {
         let mut logged_at = Instant::now();
         loop {
@@ -131,7 +131,7 @@ pub(super) async fn late_refusal(starting: &StartingDrive, cluster: &ClusterHand
             continue;
         }
         let hosts = table.hosts.processes.keys().cloned().collect();
-        let identity = Identity::new(starting.host, &cluster.secret);
+        let identity = cluster.connections.port_options().guest_identity(&cluster.secret);
         match stria_peer::join::fetch_bundle(hosts, &identity, starting.id, &cluster.key).await {
             Ok(Some(_)) => break,
             Ok(None) => {}
@@ -145,7 +145,9 @@ fn explain_refusal(refusal: Distrust) -> JoinError {
     match refusal {
         Distrust::Removed(_) => BootstrapError::from(MapError::Removed).into(),
         Distrust::DifferentKey(_) => BootstrapError::from(MapError::DifferentStore).into(),
-        Distrust::NoDrive | Distrust::NeedsToken(_) => JoinError::Refused(refusal),
+        Distrust::NoDrive | Distrust::NeedsToken(_) | Distrust::InvalidCertificate => {
+            JoinError::Refused(refusal)
+        }
     }
 }
 
@@ -184,7 +186,8 @@ pub fn redeem_token(
         return Ok(Some(admitted));
     }
     block_on(cancellation, async {
-        match stria_peer::join::redeem_token(token, &config.seeds, config.id, key).await {
+        let certificate = port.options().certificate.as_ref();
+        match stria_peer::join::redeem_token(token, &config.seeds, config.id, key, certificate).await {
             Ok(redeemed) => Ok(Some(redeemed)),
             Err(error) if config.secret.is_none() => Err(JoinError::Token(error).into()),
             Err(error) => {

@@ -40,6 +40,7 @@ impl TestHost {
             discovery: None,
             process_id: host.into(),
             initial_drives: (0..drives).map(|slot| DriveId(host + DRIVE_ID_STRIDE * slot)).collect(),
+            certificate: None,
         };
         let (port, cancellation) =
             (PeerPort::start(listener, options, Vec::new()).expect("starts"), Cancellation::default());
@@ -82,6 +83,7 @@ impl TestHost {
             secret: Some(Secret("0123456789abcdef0123456789abcdef".into())),
             secret_file: None,
             token: None,
+            certificate: None,
         }
     }
 

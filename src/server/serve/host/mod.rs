@@ -3,6 +3,7 @@
 //! The cores start when the first drive has opened, because they need its keys and metadata. They
 //! accept S3 connections once a drive serves, and keep them while drives come and go.
 
+mod certificate;
 mod cores;
 mod options;
 mod setup;
@@ -34,12 +35,15 @@ use stria_gateway::{
     telemetry::logs::Logs,
 };
 use stria_meta::Snapshot;
-use stria_peer::{PeerPort, PortOptions, block_on_and_shut_down};
+use stria_peer::{PeerPort, PortOptions, block_on_and_shut_down, operator_ca::SharedCertificate};
 use stria_placement::{DriveId, DriveState, HostId, quorum};
 use stria_runtime::inbox;
 use tokio::sync::{Mutex, mpsc, watch};
 
-use self::cores::{CoreInputs, DataCores};
+use self::{
+    certificate::WatchedCertificate,
+    cores::{CoreInputs, DataCores},
+};
 use super::{
     ServeError, StopSignals, checks,
     cluster::{ControlPlane, Siblings},
@@ -71,6 +75,8 @@ pub struct Ports {
     peer: Option<TcpListener>,
     /// `None` for plain HTTP.
     tls: Option<(CertificateFiles, Arc<ServerConfig>)>,
+    /// The certificate for the peer port from the operator's CA, if there is one.
+    certificate: Option<WatchedCertificate>,
     backend_note: Option<String>,
     drives: usize,
 }
@@ -95,12 +101,14 @@ impl Ports {
         let backend_note = checks::check_backend(config)?;
         let files = config.tls.as_ref().map(|(certificate, key)| CertificateFiles::new(certificate, key));
         let tls = files.map(|mut files| files.load().map(|settings| (files, settings))).transpose()?;
+        let files = config.cluster.as_ref().and_then(|cluster| cluster.certificate.clone());
+        let certificate = files.map(WatchedCertificate::load).transpose()?;
         // Each core binds the S3 port later.
         drop(bind("listen", config.listen)?);
         let admin = bind("admin-listen", config.admin_listen)?;
         let peer = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
         let metrics = config.metrics_listen.map(|address| bind("metrics-port", address)).transpose()?;
-        Ok(Self { started, admin, metrics, peer, tls, backend_note, drives })
+        Ok(Self { started, admin, metrics, peer, tls, certificate, backend_note, drives })
     }
 
     fn release_on_drop(&self) -> io::Result<PortRelease> {
@@ -213,6 +221,10 @@ impl Host {
         let logs = Logs::start(&config.telemetry, id.map(|id| id.0))?;
         let signals = StopSignals::install(logs.writers.clone()).map_err(ServeError::Reactor)?;
         let (senders, connections) = (0..config.cores).map(|_| inbox(CONNECTIONS_CAPACITY)).unzip();
+        let certificate = ports.certificate.as_ref().map(|it| it.shared.clone());
+        if let Some(watched) = ports.certificate {
+            task::spawn(watched.watch());
+        }
         let start_port = |listener| {
             let cluster = config.cluster.as_ref().expect("only a cluster has a peer port");
             let options = PortOptions {
@@ -221,6 +233,7 @@ impl Host {
                 discovery: cluster.search.as_ref().map(|search| search.method.clone()),
                 process_id: stria_datadir::random_uuid() as u64,
                 initial_drives,
+                certificate,
             };
             PeerPort::start(listener, options, senders)
         };
@@ -513,6 +526,11 @@ impl Host {
         Ok(bound[0])
     }
 
+    /// Returns the certificate for the peer port from the operator's CA, if there is one.
+    pub(crate) fn certificate(&self) -> Option<&SharedCertificate> {
+        self.port.as_ref()?.options().certificate.as_ref()
+    }
+
     fn server_info(&self, listen: SocketAddr) -> ServerInfo {
         let (config, DataCores { handle, shared, identity, .. }) = (&self.config, self.cores());
         ServerInfo {
@@ -520,6 +538,7 @@ impl Host {
             s3: super::banner::local_endpoint(config, listen),
             missing_root_keys: identity.keyring.without_declared_losses(&identity.lost_keys),
             keyring: shared.keyring.clone(),
+            host_certificate: self.certificate().cloned(),
             console: admin::console::Console::new(config, listen.port()),
             history: self.history.clone(),
             process_id: shared.host_id.clone(),

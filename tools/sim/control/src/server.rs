@@ -115,6 +115,7 @@ impl Server {
             discovery: None,
             process_id: environment.timeline.bits(),
             initial_drives: disks.iter().map(|disk| disk.id).collect(),
+            certificate: None,
         };
         let network = Box::new(environment.network.bind(id, power.clone()));
         let (port, serve_port) = PeerPort::start_as_task(network, address_of(id), options);
