@@ -389,6 +389,9 @@ class Scenario:
             change(hosts=3)
             wait_for("the drain", lambda: "is paused" in conditions().get("Progressing", {}).get("message", ""))
             assert host_states()[4] == "leaving" and not self.auditor.stops and not self.auditor.deleted_claims
+            slices = get("endpointslices", "--selector", "kubernetes.io/service-name=stria")["items"]
+            served = sorted(endpoint["targetRef"]["name"] for it in slices for endpoint in it["endpoints"])
+            assert served == ["stria-1", "stria-2", "stria-3"], served
             admin("POST", "/cluster/maintenance/disable")
 
     def lose_volumes(self):

@@ -17,7 +17,7 @@ metadata: { name: stria-operator }
 rules:
   - { apiGroups: [stria.dev], resources: [striaclusters], verbs: [get, list, watch] }
   - { apiGroups: [stria.dev], resources: [striaclusters/status], verbs: [patch] }
-  - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
+  - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, patch, delete] }
   - { apiGroups: [""], resources: [pods/eviction], verbs: [create] }
   # The server issues join tokens only to commands in its own container.
   - { apiGroups: [""], resources: [pods/exec], verbs: [get, create] }

@@ -24,6 +24,8 @@ use crate::{
 pub const CLUSTER_LABEL: &str = "stria.dev/cluster";
 /// The label with the id of the host.
 pub const HOST_LABEL: &str = "stria.dev/host";
+/// The label by which the Service of the S3 port selects pods.
+pub const SERVICE_LABEL: &str = "stria.dev/in-service";
 /// The annotation with a hash of the manifest from which an object was made.
 pub const REVISION_ANNOTATION: &str = "stria.dev/revision";
 /// The annotation of a claim with the size as the custom resource spells it.
@@ -193,6 +195,7 @@ impl<'a> Manifests<'a> {
         let (spec, name) = (&self.cluster.spec, self.host_name(id));
         let mut metadata = self.kept_metadata(&name);
         metadata["labels"][HOST_LABEL] = json!(id.to_string());
+        metadata["labels"][SERVICE_LABEL] = json!("true");
         for (label, value) in &spec.pod_labels {
             if metadata["labels"].get(label).is_none() {
                 metadata["labels"][label] = json!(value);
@@ -322,9 +325,10 @@ impl<'a> Manifests<'a> {
         let port = |name: &str, port: u16| json!({ "name": name, "port": port, "targetPort": name });
         let mut metadata = self.owned_metadata(&self.name);
         metadata["annotations"] = json!(service.annotations);
+        let selector = json!({ CLUSTER_LABEL: self.name, SERVICE_LABEL: "true" });
         let s3 = json!({
             "metadata": metadata,
-            "spec": { "type": service.kind, "selector": self.selector(), "ports": [port("s3", S3_PORT)] },
+            "spec": { "type": service.kind, "selector": selector, "ports": [port("s3", S3_PORT)] },
         });
         let nodes = json!({
             "metadata": self.owned_metadata(&self.nodes_name()),

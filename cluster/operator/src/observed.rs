@@ -8,7 +8,7 @@ use kube::{ResourceExt, api::ObjectMeta};
 
 use crate::{
     admin::ClusterView,
-    manifests::{HOST_LABEL, REVISION_ANNOTATION, SIZE_ANNOTATION},
+    manifests::{HOST_LABEL, REVISION_ANNOTATION, SERVICE_LABEL, SIZE_ANNOTATION},
     resource::Finalization,
     roster::{HostId, Roster},
 };
@@ -139,6 +139,8 @@ pub struct HostPod {
     pub version: ObjectVersion,
     /// The pod's state.
     pub state: PodState,
+    /// Whether the Service of the S3 port selects it.
+    pub is_in_service: bool,
     /// The hash of its manifest.
     pub revision: String,
     /// The time of its creation, in seconds since the Unix epoch.
@@ -177,6 +179,7 @@ impl HostPod {
         let observed = Self {
             version: ObjectVersion::of(&pod.metadata),
             state,
+            is_in_service: pod.labels().contains_key(SERVICE_LABEL),
             revision: pod.annotations().get(REVISION_ANNOTATION).cloned().unwrap_or_default(),
             created_at_s: pod.creation_timestamp().map_or(0, |time| time.0.as_second()),
             problem: problem.map(|text| text.chars().take(PROBLEM_CHARACTERS_MAX).collect()),

@@ -47,6 +47,8 @@ pub enum Action {
     DeletePod(HostId, ObjectVersion),
     /// Evicts the pod with this uid, if the disruption budget allows it.
     EvictPod(HostId, String),
+    /// Takes a host's pod out of the Service of the S3 port.
+    LeaveService(HostId),
     /// Asks the cluster to move a host's data to the others, and to remove it.
     RemoveHost(HostId),
     /// Suspends the automatic finalization of an upgrade.
@@ -326,6 +328,14 @@ impl Planner<'_> {
                 Action::CreateVolume(id),
                 "CreatingVolume",
                 format!("Creating the volume claim of host {id}"),
+            );
+        }
+        // A removed host exits at once, and would refuse connections until Kubernetes notices.
+        if stage == HostStage::Leaving && self.observed.pods.get(&id).is_some_and(|pod| pod.is_in_service) {
+            plan.step(
+                Action::LeaveService(id),
+                "RemovingHost",
+                format!("Sending no more clients to host {id}"),
             );
         }
         let Some(pod) = self.observed.pods.get(&id) else {

@@ -34,8 +34,8 @@ use tokio::{io::AsyncReadExt, time::timeout};
 use crate::{
     admin::{AdminClient, ClusterView},
     manifests::{
-        CLUSTER_LABEL, Manifests, REVISION_ANNOTATION, ROSTER_KEY, SIZE_ANNOTATION, credentials_name, hash,
-        roster_name,
+        CLUSTER_LABEL, Manifests, REVISION_ANNOTATION, ROSTER_KEY, SERVICE_LABEL, SIZE_ANNOTATION,
+        credentials_name, hash, roster_name,
     },
     observed::{Desired, HostPod, HostVolume, ObjectVersion, Observed, PodState},
     plan::{Action, Check, Note, Plan, Step, plan},
@@ -383,6 +383,10 @@ impl Reconciler<'_> {
                 let preconditions = Preconditions { uid: Some(uid.clone()), resource_version: None };
                 let delete_options = Some(DeleteParams::default().preconditions(preconditions));
                 pods.evict(&name(id), &EvictParams { delete_options, post_options: create }).await?;
+            }
+            Action::LeaveService(id) => {
+                let patch = json!({ "metadata": { "labels": { SERVICE_LABEL: null } } });
+                pods.patch(&name(id), &PatchParams::default(), &Patch::Merge(patch)).await?;
             }
             Action::RemoveHost(id) => self.ask("DELETE", &format!("/cluster/nodes/{id}")).await?,
             Action::HoldUpgrade => self.hold_upgrade().await?,

@@ -199,8 +199,14 @@ impl World {
             }
             Action::CreatePod(id) => {
                 let (revision, created_at_s) = (seen.desired.revision.clone(), self.now_s);
-                let pod =
-                    HostPod { version: new, state: PodState::Waiting, revision, created_at_s, problem: None };
+                let pod = HostPod {
+                    version: new,
+                    state: PodState::Waiting,
+                    is_in_service: true,
+                    revision,
+                    created_at_s,
+                    problem: None,
+                };
                 self.pods.entry(id).or_insert(pod);
             }
             Action::DeletePod(id, version) if self.pods.get(&id).is_some_and(|it| it.version == version) => {
@@ -216,6 +222,7 @@ impl World {
                     "too few remain"
                 );
             }
+            Action::LeaveService(id) => _ = self.pods.entry(id).and_modify(|pod| pod.is_in_service = false),
             Action::HoldUpgrade => self.upgrade.is_held = true,
             Action::FinalizeUpgrade => self.upgrade.phase = "complete".to_owned(),
             Action::DeleteVolume(..)
