@@ -84,11 +84,7 @@ pub async fn call(
         let connecting = connect(address, COPIES_CHANNEL, identity.guest.clone());
         let mut stream = timeout(HANDSHAKE_TIMEOUT, connecting).await.map_err(|_| PeerError::Timeout)??;
         let proofs = Vec::from_iter(drives.iter().map(|(id, key)| key.prove(*id, identity.certificate)));
-        frames::write(
-            &mut stream,
-            &Message { request_id: 0, kind: MessageKind::Join, body: to_json(&proofs) },
-        )
-        .await?;
+        frames::write_request(&mut stream, MessageKind::Join, to_json(&proofs)).await?;
         let body = frames::round_trip(&mut stream, MessageKind::Status, request).await?;
         let socket = stream.get_ref().0;
         Ok(CopiesResponse { body, remote: socket.peer_addr()?, local: socket.local_addr()? })

@@ -144,8 +144,27 @@ pub(crate) async fn round_trip(
     kind: MessageKind,
     body: Vec<u8>,
 ) -> io::Result<Vec<u8>> {
-    write(stream, &Message { request_id: 0, kind, body }).await?;
+    write_request(stream, kind, body).await?;
     Ok(read(stream, BODY_BYTES_MAX).await?.body)
+}
+
+/// Writes a request on a connection that has no other in progress.
+///
+/// In TLS 1.3, a server refuses a client's certificate after the client's handshake has completed.
+/// The write may then fail while the alert with the reason is still unread, so this returns that.
+pub(crate) async fn write_request(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    kind: MessageKind,
+    body: Vec<u8>,
+) -> io::Result<()> {
+    match write(stream, &Message { request_id: 0, kind, body }).await {
+        Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {
+            let alert =
+                stream.read(&mut [0]).await.err().filter(|it| it.kind() == io::ErrorKind::InvalidData);
+            Err(alert.unwrap_or(error))
+        }
+        written => written,
+    }
 }
 
 #[cfg(test)]

@@ -89,14 +89,17 @@ enum TokenResponse {
     Rejected(TokenError),
 }
 
-/// Opens a control connection outside any port, and announces `drive` on it. Returns the connection
-/// and the peer's heartbeat.
-async fn handshake(
-    address: &str,
+/// Opens a control connection outside any port.
+async fn connect_as_guest(address: &str, identity: &Identity) -> Result<TlsStream<TcpStream>, PeerError> {
+    Ok(connect(address, CONTROL_CHANNEL, identity.guest.clone()).await?)
+}
+
+/// Announces `drive` on a new control connection, and returns the peer's heartbeat.
+async fn exchange_heartbeats(
+    stream: &mut TlsStream<TcpStream>,
     identity: &Identity,
     drive: Option<(DriveId, &DriveKey)>,
-) -> Result<(TlsStream<TcpStream>, HostHeartbeat), PeerError> {
-    let mut stream = connect(address, CONTROL_CHANNEL, identity.guest.clone()).await?;
+) -> Result<HostHeartbeat, PeerError> {
     let request = HostHeartbeat {
         header: HostHeader::new(identity.host),
         drives: Vec::from_iter(drive.map(|(drive, _)| Arc::new(Heartbeat { drive, ..Heartbeat::default() }))),
@@ -104,9 +107,8 @@ async fn handshake(
     };
     let mut codec = HeartbeatCodec::default();
     let request = codec.encode(&request, &DriveTableCache::default());
-    let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, request).await?;
-    let response = codec.decode(&response, &DriveTableCache::default())?;
-    Ok((stream, response))
+    let response = frames::round_trip(stream, MessageKind::Heartbeat, request).await?;
+    codec.decode(&response, &DriveTableCache::default())
 }
 
 /// Requests the join bundle for `drive` from all `seeds` at once, and returns the first one.
@@ -124,8 +126,12 @@ pub async fn fetch_bundle(
     for seed in seeds {
         let (identity, key) = (identity.clone(), key.clone());
         requests.spawn(async move {
-            let connected = handshake(&seed, &identity, Some((drive, &key))).await;
-            let (mut stream, peer) = connected.inspect_err(|error| warn_of_refusal(&seed, error)).ok()?;
+            let warn = |error: &PeerError| warn_of_refusal(&seed, error);
+            let mut stream = connect_as_guest(&seed, &identity).await.inspect_err(warn).ok()?;
+            let peer = exchange_heartbeats(&mut stream, &identity, Some((drive, &key)))
+                .await
+                .inspect_err(warn)
+                .ok()?;
             let request = Envelope { source: drive, target: peer.header.id.first_drive() }.seal(Vec::new());
             let response = frames::round_trip(&mut stream, MessageKind::Join, request).await.ok()?;
             serde_json::from_slice(&response).ok()
@@ -153,19 +159,23 @@ pub async fn fetch_bundle(
 /// member of the cluster.
 ///
 /// # Errors
-/// The address and the reason, if a certificate from the operator's CA is refused. That host runs,
-/// and must not be taken for lost.
+/// The address and the reason, if a host of the cluster runs but sends no heartbeat, as when a
+/// certificate from the operator's CA is refused. That host must not be taken for lost.
 pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Result<Vec<Heartbeat>, String> {
     let mut requests = JoinSet::new();
     for address in addresses {
         let identity = identity.clone();
-        requests.spawn(async move {
-            match timeout(TOKEN_TIMEOUT, handshake(&address, &identity, None)).await {
-                Ok(Ok((_, peer))) => Ok(peer.drives),
-                Ok(Err(error)) if error.concerns_certificate() => Err(format!("{address}: {error}")),
-                _ => Ok(Vec::new()),
-            }
-        });
+        let request = async move {
+            let drives = match connect_as_guest(&address, &identity).await {
+                Ok(mut stream) => {
+                    exchange_heartbeats(&mut stream, &identity, None).await.map(|peer| peer.drives)
+                }
+                Err(error) if error.concerns_certificate() => Err(error),
+                Err(_) => Ok(Vec::new()),
+            };
+            drives.map_err(|error| format!("{address}: {error}"))
+        };
+        requests.spawn(async { timeout(TOKEN_TIMEOUT, request).await.unwrap_or(Ok(Vec::new())) });
     }
     let responses: Vec<_> = requests.join_all().await.into_iter().collect::<Result<_, _>>()?;
     Ok(responses.into_iter().flatten().map(Arc::unwrap_or_clone).collect())
