@@ -10,7 +10,7 @@ use crate::{BucketId, SharedMap, SharedSet};
 pub struct Amount {
     /// Bytes of bodies, as they are stored.
     pub bytes: u64,
-    /// The number of objects visible in listings.
+    /// The number of objects. A quota also counts versions, delete markers, history and uploads.
     pub objects: u64,
 }
 

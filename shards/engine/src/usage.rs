@@ -74,8 +74,8 @@ impl BucketUsage {
         }
     }
 
-    /// The usage as a quota counts it. Everything that takes a row of the index counts as an object,
-    /// unless its bytes or its object already limit its number.
+    /// The usage as a quota counts it. Each row of a client counts as an object, unless its bytes
+    /// or its object already limit the number of such rows.
     #[must_use]
     pub fn amount(&self) -> Amount {
         let counts = [
