@@ -31,8 +31,8 @@ const PROPAGATION_RETRY_NS: u64 = 1_000_000;
 /// Time limit for a reservation that keeps losing to other writes, in nanoseconds.
 const WAIT_NS_MAX: u64 = 10_000_000_000;
 
-/// Delete markers may raise the number of objects to this multiple of a quota. Each object of a full
-/// bucket can thus be deleted, but markers cannot grow without bound.
+/// Delete markers may raise the number of objects to this multiple of a quota. Each object of a
+/// full bucket can thus be deleted, but markers cannot grow without bound.
 const MARKER_OVERDRAFT: u64 = 2;
 
 /// The row that a write adds, which determines its charge to an object quota.
@@ -40,7 +40,7 @@ const MARKER_OVERDRAFT: u64 = 2;
 pub enum NewRow {
     /// An object or a version. It is free if it destroys the key's object.
     Object,
-    /// A delete marker, which may exceed a quota.
+    /// A delete marker, which may exceed a quota. It too is free if it destroys the object.
     DeleteMarker,
     /// A multipart upload, whose object later takes its place.
     Upload,
@@ -151,7 +151,7 @@ async fn reserve(
     let mut request = ReserveQuota {
         locator: locator.clone(),
         amount: Amount { bytes, objects: row.objects() },
-        is_put: row == NewRow::Object,
+        is_put: matches!(row, NewRow::Object | NewRow::DeleteMarker),
         overdrawn: Vec::new(),
         reservation: room,
     };
