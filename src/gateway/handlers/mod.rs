@@ -139,8 +139,6 @@ async fn handle(
     }
     match ProxiedRequest::admit(state, head).map(Box::new) {
         Ok(proxied) => {
-            // The first site has charged an anonymous client.
-            to.set_authenticated();
             Box::pin(handle_s3(state, input, (&proxied.head, Some(&proxied)), to, operation)).await
         }
         Err(error) => refused(&mut body_of(state, input, head, None), error.into()).await,
@@ -163,6 +161,10 @@ async fn handle_s3(
         Err(error) => return refused(&mut body_of(state, input, head, None), error.into()).await,
     };
     *operation = Some(route.op());
+    // The first site has charged an anonymous client, except for a form, which it does not read.
+    if proxied.is_some() && route.op() != Op::PostObject {
+        to.set_authenticated();
+    }
     to.note(|subject| subject.names(&route));
     state.counters.hot_spots.note_key(state.env.runtime().now_ns(), &route);
     let (bucket, as_of) = route.bucket.as_deref().and_then(|name| snapshot::resolve(state, name)).unzip();
