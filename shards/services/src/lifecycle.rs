@@ -182,6 +182,9 @@ pub struct LifecyclePass<'a, E: Env, B> {
 /// The time that a pass gives a full notification queue to drain, in nanoseconds.
 const FULL_QUEUE_WAIT_NS: u64 = 1_000_000_000;
 
+/// The number of such waits after which a pass fails, so that the other buckets get their turn.
+const FULL_QUEUE_WAITS_MAX: u32 = 10;
+
 /// The first failure of a pass. A failure of one version does not keep the others from their turn.
 #[derive(Default)]
 struct FirstFailure(Cell<Option<EngineError>>);
@@ -235,6 +238,7 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
 
     async fn versions(&self, prefix: &str, failure: &FirstFailure) -> Result<(), EngineError> {
         let (mut classifier, mut after) = (VersionClassifier::default(), None);
+        let mut waits_left = FULL_QUEUE_WAITS_MAX;
         loop {
             let page = self.list(ListKind::Versions, prefix, after).await?;
             after = page.next_marker();
@@ -244,7 +248,7 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
                 classifier.end(&mut listed);
             }
             listed.retain(|listed| self.evaluate(listed, None) != Verdict::Keep);
-            self.apply_to_page(listed, failure).await;
+            self.apply_to_page(listed, failure, &mut waits_left).await;
             if after.is_none() {
                 return Ok(());
             }
@@ -252,8 +256,14 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
     }
 
     /// Applies the rules to the versions of a page. Those that a blocking queue refuses wait while
-    /// that queue drains. If it does not, the pass fails without further waits, and is repeated.
-    async fn apply_to_page(&self, mut listed: Vec<ListedVersion>, failure: &FirstFailure) {
+    /// that queue drains. If it does not, or `waits_left` is used up, the pass fails without
+    /// further waits, and is repeated.
+    async fn apply_to_page(
+        &self,
+        mut listed: Vec<ListedVersion>,
+        failure: &FirstFailure,
+        waits_left: &mut u32,
+    ) {
         let mut has_waited = false;
         loop {
             let results = join_all(listed.iter().map(|listed| self.apply_rules(listed))).await;
@@ -267,9 +277,10 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
             if refused.is_empty() {
                 return;
             }
-            if failure.has_occurred() || has_waited && refused.len() == tried {
+            if failure.has_occurred() || *waits_left == 0 || has_waited && refused.len() == tried {
                 return failure.record(Err(EngineError::OutboxFull));
             }
+            *waits_left -= 1;
             self.scan.sleep(FULL_QUEUE_WAIT_NS).await;
             (listed, has_waited) = (refused, true);
         }
