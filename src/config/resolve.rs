@@ -238,6 +238,7 @@ fn resolve_selected(
     let mut notes = environment::misspellings(env);
     notes.extend(minio::read(&mut values, flags, env)?);
     notes.extend(super::variables::read(&mut values, env)?);
+    notes.extend(super::server_log::skip_foreign_directives(&mut values));
     setup.remote.extend(minio::webhooks(env));
     let config = build(&values)?;
     notes.extend(super::variables::check_connections(&config, env)?);

@@ -6,7 +6,7 @@ use tracing::level_filters::LevelFilter;
 
 use super::{
     Rotation,
-    resolve::{ConfigError, DEFAULT, Reader},
+    resolve::{ConfigError, DEFAULT, Reader, Values},
 };
 
 const LEVELS: [(&str, LevelFilter); 6] = [
@@ -63,6 +63,20 @@ pub struct ServerLogFile {
     pub path: PathBuf,
     /// Its rotation policy.
     pub rotation: Rotation,
+}
+
+/// Removes the directives from `RUST_LOG` that are not understood, because they may be meant for
+/// another program. Returns a warning for each.
+pub(super) fn skip_foreign_directives(values: &mut Values) -> Vec<String> {
+    let Some(given) = values.get_mut("log-level").filter(|given| given.source == "RUST_LOG") else {
+        return Vec::new();
+    };
+    let directives = given.values.iter().flat_map(|text| text.split(','));
+    let (known, foreign): (Vec<_>, Vec<_>) = directives.partition(|it| LogLevels::parse(it).is_ok());
+    let warn = |directive| format!("'{directive}' in RUST_LOG has no effect: use LEVEL or MODULE=LEVEL");
+    let warnings = foreign.into_iter().map(warn).collect();
+    given.values = vec![["info"].into_iter().chain(known).collect::<Vec<_>>().join(",")];
+    warnings
 }
 
 pub(super) fn levels(read: &Reader<'_>) -> Result<LogLevels, ConfigError> {

@@ -408,8 +408,11 @@ fn rust_log_sets_levels_per_module_unless_the_option_is_given() {
     assert_eq!(levels(&[], &[rust_log, ("STRIA_LOG_LEVEL", "warn")]), "warn");
     assert_eq!(levels(&["--log-level", "stria=debug,error"], &[rust_log]), "error stria=debug");
     for bad in ["inof", "stria_pg=loud", "=info", "stria[span]=info", "info/regex", "a=b=info"] {
-        let error = from(&[], &[("RUST_LOG", &format!("warn,{bad}"))]).expect_err(bad).to_string();
-        assert!(error.contains("(from RUST_LOG)") && error.contains(&format!("hint: '{bad}' is")), "{error}");
+        let text = format!("warn,{bad}");
+        let error = from(&[], &[("STRIA_LOG_LEVEL", &text)]).expect_err(bad).to_string();
+        assert!(error.contains(&format!("hint: '{bad}' is")), "{error}");
+        assert_eq!(levels(&[], &[("RUST_LOG", &text)]), "warn");
+        assert!(from(&[], &[("RUST_LOG", &text)]).expect(bad).notes[0].contains(bad));
     }
 }
 
