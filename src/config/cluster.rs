@@ -26,6 +26,7 @@ use super::{
     host_id::GivenHostId,
     resolve::{ConfigError, DEFAULT, Reader},
     tls::{CertificateFiles, HostCertificateFiles},
+    variables::ROOT_KEY,
 };
 
 /// The smallest cluster that tolerates a host failure.
@@ -105,6 +106,8 @@ pub struct ClusterConfig {
     pub secret: Option<Secret>,
     /// The file from which the secret was read; `None` if it was passed directly.
     pub secret_file: Option<PathBuf>,
+    /// Whether the secret derives from `ENCRYPTION_KEY`. The host stores it once it has joined.
+    pub is_secret_derived: bool,
     /// The join token. It has no effect once the host has joined.
     pub token: Option<JoinToken>,
     /// The files of the host's certificate from the operator's CA, if it has one.
@@ -228,6 +231,7 @@ pub(super) fn read(
         phi_threshold: read.count("phi-threshold")? as u8,
         secret,
         secret_file,
+        is_secret_derived: read.text("cluster-secret").is_some_and(|(_, source)| source == ROOT_KEY),
         token,
         certificate: certificate(read)?,
     };

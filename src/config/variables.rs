@@ -49,7 +49,7 @@ const FACTOR: &str = "REPLICATION_FACTOR";
 const TLS: &str = "ENABLE_TLS";
 const CONNECTIONS: &str = "MAX_CONNECTIONS_PER_NODE";
 const ENCRYPTS: &str = "ENABLE_ENCRYPTION";
-const ROOT_KEY: &str = "ENCRYPTION_KEY";
+pub(super) const ROOT_KEY: &str = "ENCRYPTION_KEY";
 const WITNESS: &str = "witness";
 const SECONDARY: &str = "secondary";
 

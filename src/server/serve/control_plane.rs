@@ -151,8 +151,12 @@ pub(super) fn join(
     drive: &MemberRecord,
     resources: DriveResources,
 ) -> Result<ClusterMember, ServeError> {
-    let joined =
-        ClusterMember::join(config.cluster.as_ref().expect("only a cluster member joins"), drive, resources);
+    let cluster = config.cluster.as_ref().expect("only a cluster member joins");
+    let joined = ClusterMember::join(cluster, drive, resources);
+    if joined.is_ok() && cluster.is_secret_derived {
+        // The key from which it derives may be rotated.
+        directory.write_cluster_secret(cluster.secret())?;
+    }
     if let Err(ServeError::Join(JoinError::Bootstrap(BootstrapError::ClusterExists(_)))) = &joined {
         // If this fails, the next start reports that the store belongs to a cluster.
         let _ = revert_to_standalone(directory);

@@ -82,6 +82,7 @@ impl TestHost {
             health_check_interval: Duration::ZERO,
             secret: Some(Secret("0123456789abcdef0123456789abcdef".into())),
             secret_file: None,
+            is_secret_derived: false,
             token: None,
             certificate: None,
         }
