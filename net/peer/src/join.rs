@@ -181,6 +181,24 @@ pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Re
     Ok(responses.into_iter().flatten().map(Arc::unwrap_or_clone).collect())
 }
 
+/// Returns the address of a running host with another secret or CA, and the reason.
+pub async fn find_refusal(addresses: Vec<String>, identity: &Identity) -> Option<String> {
+    let mut requests = JoinSet::new();
+    for address in addresses {
+        let identity = identity.clone();
+        requests.spawn(async move {
+            // A refusal of this host's certificate arrives only with the first response.
+            let exchange = async {
+                exchange_heartbeats(&mut connect_as_guest(&address, &identity).await?, &identity, None).await
+            };
+            let error = timeout(BUNDLE_TIMEOUT, exchange).await.ok()?.err()?;
+            let is_refusal = error.concerns_certificate() || matches!(error, PeerError::DifferentSecret);
+            is_refusal.then(|| format!("{address}: {error}"))
+        });
+    }
+    requests.join_all().await.into_iter().flatten().next()
+}
+
 /// Presents `token` for `drive` to all `seeds` at once. Returns the cluster secret and the join
 /// bundle from the first member that accepts it.
 ///

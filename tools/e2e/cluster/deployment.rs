@@ -126,6 +126,8 @@ fn the_template_of_two_hosts_creates_a_pair() {
         let unused = Vec::from_iter(log.lines().filter(|line| line.contains("no effect")));
         assert!(unused.len() == 1 && unused[0].contains("TLS between hosts stays on"), "{log}");
     }
+    // A rotation of the key must not change the secret.
+    assert!(folder.path().join("node-1").join(stria_datadir::SECRET_FILE).exists());
     let status = two.wait_for_status("a status", |_| true);
     assert!(status.settings.is_pair && status.settings.replicas == 2 && status.voters.len() == 2);
     let text = one.run(&["status"]);
@@ -186,11 +188,24 @@ fn bootstrap_creates_a_cluster_from_an_empty_directory_unless_one_exists() {
     alpha.send(&put("/kept", "")).expect(200);
     alpha.send(&put("/kept/key", "written alone")).expect(200);
 
+    let other_secret = format!("--cluster-secret={}", String::from_iter(CLUSTER_SECRET.chars().rev()));
+    wait_for_log(
+        &mut beta.serve(&["--bootstrap", &other_secret]),
+        "a running seed may already have a cluster",
+    );
+
     let mut joiner = beta.serve(&["--bootstrap"]);
     assert!(wait_for_log(&mut joiner, "ready after").contains("remove --bootstrap"));
     beta.send(&get("/kept/key")).expect(200).expect_body(b"written alone");
     let status = beta.wait_for_status("both hosts", |status| status.drives.len() == 2);
     assert!(status.settings.replicas == 2 && !status.settings.is_pair);
+
+    // Without its data and without seeds, a host learns of the cluster only when that dials it.
+    drop(joiner);
+    must(std::fs::remove_dir_all(folder.path().join("beta")));
+    let mut emptied = beta;
+    emptied.env.remove("CLUSTER_SEEDS");
+    wait_for_log(&mut emptied.serve(&["--bootstrap"]), "already belongs to a cluster");
 }
 
 #[test]

@@ -138,8 +138,11 @@ impl StartingDrive {
             } else {
                 Some(self.started_at)
             };
-            let is_ready =
-                since.is_some_and(|at| self.have_all_responded(table) || now.duration_since(at) >= PEER_WAIT);
+            // Without seeds, the hosts of an existing cluster show only by dialing this one.
+            let knows_peers = self.initial_hosts.is_some() || !self.seeds.is_empty();
+            let is_ready = since.is_some_and(|at| {
+                knows_peers && self.have_all_responded(table) || now.duration_since(at) >= PEER_WAIT
+            });
             return Ok(if is_ready {
                 BootstrapStep::Initialize([self.id].into())
             } else {

@@ -16,6 +16,11 @@ pub enum JoinError {
     /// The cluster does not admit the new drive.
     #[error(transparent)]
     Refused(stria_peer::trust::Distrust),
+    /// An empty host is to create a cluster alone, but cannot tell whether a seed already has one.
+    #[error(
+        "cannot bootstrap, because a running seed may already have a cluster: {0}\nhint: give this host the secret and the certificates of that cluster, or remove the seed"
+    )]
+    SeedRefuses(String),
     /// The data directory is one of several drives, and is given as `--data`.
     #[error(
         "this data directory is one of the drives of a server\nhint: pass it with --drive instead of --data, and also the server's other drives"

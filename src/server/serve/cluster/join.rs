@@ -118,6 +118,22 @@ pub fn fetch_bundle(
     })
 }
 
+/// Checks that no seed refuses this host, which would hide an existing cluster from it.
+///
+/// # Errors
+/// If one does, or as [`fetch_bundle`].
+pub fn check_no_seed_refuses(
+    config: &ClusterConfig,
+    port: &PeerPort,
+    cancellation: &Cancellation,
+) -> Result<(), ServeError> {
+    let identity = port.options().guest_identity(config.secret());
+    block_on(cancellation, async {
+        let refusal = stria_peer::join::find_refusal(find_hosts(config).await?, &identity).await;
+        refusal.map_or(Ok(()), |refusal| Err(JoinError::SeedRefuses(refusal).into()))
+    })
+}
+
 /// Returns the refusal that [`fetch_bundle`] has missed because no host responded in time. The
 /// drive would otherwise wait forever to be added. Stays pending unless the drive is refused.
 pub(super) async fn late_refusal(starting: &StartingDrive, cluster: &ClusterHandle) -> JoinError {

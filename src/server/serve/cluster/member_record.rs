@@ -144,15 +144,6 @@ pub fn record_joined(directory: &DataDir, mut record: MemberRecord) -> Result<()
     directory.write_member(&record)
 }
 
-/// Records that an empty drive bootstraps its cluster alone, before it does so.
-///
-/// # Errors
-/// If the file cannot be written.
-pub fn record_bootstrapping(directory: &DataDir, record: &mut MemberRecord) -> Result<(), DataDirError> {
-    record.bootstraps_alone = true;
-    directory.write_member(record)
-}
-
 /// Ends the bootstrap of a drive that started alone. Called once all shards have advanced the
 /// metadata beyond their volumes, because any later start refuses [`outdated_metadata`].
 ///

@@ -233,9 +233,15 @@ fn begin_as_member(
             return Err(cluster::JoinError::WeakSecret.into());
         }
         // A host that has found a cluster joins it. A pair is created by both its hosts.
-        let starts_alone = cluster.bootstraps && config.drives.is_data_directory && !cluster.is_pair;
-        if let Some(record) = drive.as_mut().filter(|_| starts_alone && bundle.is_none()) {
-            cluster::member_record::record_bootstrapping(directory, record)?;
+        let may_start_alone = cluster.bootstraps && config.drives.is_data_directory && !cluster.is_pair;
+        let starts_alone = may_start_alone && bundle.is_none();
+        if starts_alone {
+            watch
+                .waiting(|cancellation| cluster::join::check_no_seed_refuses(cluster, port, cancellation))?;
+        }
+        if let Some(record) = drive.as_mut().filter(|record| record.bootstraps_alone != starts_alone) {
+            record.bootstraps_alone = starts_alone;
+            directory.write_member(record)?;
         }
         if let Some(bundle) = bundle {
             check_pg_count(config, bundle.pg_count)?;
