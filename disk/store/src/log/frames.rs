@@ -457,6 +457,16 @@ impl Log {
         self.open_segment.or(self.resume_at).map_or(0, |open_segment| self.segment_bytes - open_segment.end)
     }
 
+    /// The generation of the current segment.
+    pub(crate) fn generation(&self) -> Option<u64> {
+        self.open_segment.or(self.resume_at).map(|open_segment| open_segment.generation)
+    }
+
+    /// Whether half of the current segment is free, after the waiting records.
+    pub(crate) fn is_half_empty(&self) -> bool {
+        self.segment_bytes_left() >= self.segment_bytes / 2 + self.waiting_bytes()
+    }
+
     /// Bytes of the records that are not written to the device yet.
     pub(crate) fn waiting_bytes(&self) -> u64 {
         let queued: u64 = self.closed.iter().chain([&self.open]).map(OpenFrame::logged_bytes).sum();

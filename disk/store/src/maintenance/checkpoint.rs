@@ -29,7 +29,10 @@ use crate::{
         view::RunView,
     },
     row::Extent,
-    space::superblock::{ManifestRef, Position, VolumeInfo, Writers},
+    space::{
+        map::RESERVED_LOG_SEGMENTS,
+        superblock::{ManifestRef, Position, VolumeInfo, Writers},
+    },
     store::{
         Store,
         checkpoints::{HeldManifest, MigrationPhase},
@@ -89,7 +92,15 @@ impl<E: Env> Store<E> {
             MigrationPhase::Moved => false,
         };
         let is_referenced = state.wanted.get() || state.wanted_for_memory.get() || self.has_overdue_changes();
-        next || (is_referenced && can_move) || self.replay_exceeds(1)
+        next || (is_referenced && can_move) || self.replay_exceeds(1) || self.is_last_chance_for_checkpoint()
+    }
+
+    /// Whether the log is about to take the last segment that a checkpoint may use, and no
+    /// checkpoint has been attempted since it last took one. Compaction frees only segments that a
+    /// checkpoint covers, so the volume could otherwise stay full.
+    pub(crate) fn is_last_chance_for_checkpoint(&self) -> bool {
+        self.0.own_volumes[0].segments_for_log(RESERVED_LOG_SEGMENTS + 2) == RESERVED_LOG_SEGMENTS + 1
+            && self.0.checkpoints.attempted_in.get() < self.0.log.borrow().generation()
     }
 
     /// Whether a replay after a crash would exceed `factor` times one of its limits: the length of
@@ -144,12 +155,15 @@ impl<E: Env> Store<E> {
         let _turn = self.0.checkpoints.turn.take(1).await;
         self.check_running()?;
         let was_low_on_space = self.0.checkpoints.is_low_on_space.get();
-        match self.write_checkpoint().await {
+        let generation = self.0.log.borrow().generation();
+        let written = match self.write_checkpoint().await {
             // There was no space to merge runs, so write only the changed rows. They are small, and
             // once they are in a run the log can be compacted.
             Err(StoreError::Full { .. }) if !was_low_on_space => self.write_checkpoint().await,
             done => done,
-        }
+        };
+        self.0.checkpoints.attempted_in.set(generation);
+        written
     }
 
     /// Makes a shutdown finish quickly: no final checkpoint is written, and a running one is

@@ -283,10 +283,9 @@ impl<E: Env> Store<E> {
     /// current log segment is half empty.
     fn log_has_space(&self, missing_max: u64) -> bool {
         let (volume, log) = (&self.0.own_volumes[0], self.0.log.borrow());
-        let is_half_empty =
-            || log.segment_bytes_left() >= volume.geometry.segment_bytes() / 2 + log.waiting_bytes();
         let missing = volume.missing_segments();
-        volume.has_backing_for_rows(1) && (missing < missing_max || missing == missing_max && is_half_empty())
+        volume.has_backing_for_rows(1)
+            && (missing < missing_max || missing == missing_max && log.is_half_empty())
     }
 
     /// Refuses a primary's record that adds rows once half of the reserve is in use.
@@ -306,9 +305,11 @@ impl<E: Env> Store<E> {
     }
 
     /// Whether the log has space for deletions in addition to the space needed to compact one
-    /// segment. A log that runs out of space fails permanently.
+    /// segment. A log that runs out of space fails permanently. Deletions also do not overtake the
+    /// last checkpoint for which there is space.
     pub(crate) fn log_accepts_deletions(&self) -> bool {
         self.log_free_bytes() >= self.0.own_volumes[0].geometry.segment_bytes()
+            && (self.0.log.borrow().is_half_empty() || !self.is_last_chance_for_checkpoint())
     }
 
     /// The bytes that the log can still accept. Empty extent segments are included only while fewer

@@ -79,6 +79,9 @@ pub(crate) struct Checkpoints {
     /// Whether the last checkpoint ran out of space. If so, the next one writes only changed rows
     /// and merges no runs.
     pub(crate) is_low_on_space: Cell<bool>,
+    /// The generation of the log segment that was open when the last finished checkpoint began,
+    /// whether or not that checkpoint succeeded.
+    pub(crate) attempted_in: Cell<Option<u64>>,
     pub(crate) retry_at_ns: Cell<u64>,
     pub(crate) begun_ns: Cell<u64>,
     pub(crate) stats: Cell<CheckpointStats>,
@@ -117,6 +120,7 @@ impl Checkpoints {
             wanted_for_memory: Cell::new(false),
             corrupt_runs: RefCell::default(),
             is_low_on_space: Cell::new(false),
+            attempted_in: Cell::new(None),
             retry_at_ns: Cell::new(0),
             begun_ns: Cell::new(now_ns),
             stats: Cell::default(),

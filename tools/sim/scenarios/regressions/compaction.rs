@@ -551,6 +551,32 @@ fn a_full_volume_of_live_rows_is_left_alone() {
     assert!(cleaned <= 4, "{cleaned} segments of an idle volume were compacted");
 }
 
+/// Regression: deletions that outran maintenance took the segment that the first checkpoint needed,
+/// so that no segment could ever be compacted.
+#[test]
+fn deletions_leave_space_for_the_checkpoint_that_compaction_needs() {
+    let machine = machine(8);
+    let drive = up(&machine, 1);
+    let put_empty = |number: u16| Change::Put {
+        key: number.to_be_bytes().into(),
+        meta: Box::default(),
+        body: NewBody::None,
+    };
+    let inline = (0..).take_while(|number| commit(&machine, &drive, numbered(*number)).is_ok()).count();
+    let end = (inline as u16..).find(|number| commit(&machine, &drive, put_empty(*number)).is_err());
+    let mut refusals = 0;
+    // Deletions of absent keys take log space too.
+    for number in (0..end.expect("the volume fills up") + 2_000).rev() {
+        let deletion = || Change::Delete { key: number.to_be_bytes().into() };
+        if commit(&machine, &drive, deletion()).is_err() {
+            refusals += 1;
+            change(&machine, &drive, deletion()).expect("maintenance makes space");
+        }
+    }
+    assert!(refusals > 0, "the deletions never outran maintenance");
+    put_numbered(&machine, &drive, 0).expect("the volume is empty");
+}
+
 /// Regression: the inline bodies that packing had replaced kept their space until the log had grown
 /// enough to trigger a checkpoint.
 #[test]
