@@ -253,3 +253,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is losing lines of its audit log"
           runbook: docs/how-to/runbook.md#striaauditlogdropped
+      - alert: StriaHostCertificateExpiring
+        expr: stria_host_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The host certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          runbook: docs/how-to/runbook.md#striahostcertificateexpiring

@@ -93,3 +93,14 @@ tests:
         exp_samples:
           - { labels: '{alertname="StriaSnapshotsStalled", bucket="never"}', value: 1 }
           - { labels: '{alertname="StriaSnapshotsStalled", bucket="stopped"}', value: 1 }
+
+  - name: host certificates
+    interval: 1m
+    input_series:
+      - { series: 'stria_host_certificate_expiry_timestamp_seconds{job="stria", instance="week"}', values: "604800x60" }
+      - { series: 'stria_host_certificate_expiry_timestamp_seconds{job="stria", instance="month"}', values: "2592000x60" }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples:
+          - { labels: '{alertname="StriaHostCertificateExpiring", instance="week"}', value: 1 }

@@ -42,6 +42,8 @@ KEY, SECRET = "monitoring-root", "monitoring-secret"
 PROMETHEUS = "127.0.62.250:19690"
 # These faults cannot be caused reliably on a shared machine. alerts_test.yml covers them.
 ONLY_IN_UNIT_TESTS = {"StriaCoresSaturated", "StriaDriveSlow", "StriaDriveUnreachable", "StriaSnapshotsStalled"}
+# Its metric needs a CA, with which tools/e2e/cluster/operator_ca.rs checks it.
+ONLY_IN_UNIT_TESTS.add("StriaHostCertificateExpiring")
 TIMEOUT_S = 240
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 HOSTS = itertools.count(1)
