@@ -50,6 +50,39 @@ fn a_host_without_a_gateway_serves_and_advertises_either_family() {
     }
 }
 
+#[test]
+#[ignore = "needs network namespaces (root), iproute2 and nftables"]
+fn the_firewall_rules_admit_each_port_only_for_its_users() {
+    let mut server = DriveServer::new(1, &["--pg-count=8", "--cores=1", "--node-listen=:7000"]);
+    let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/how-to/firewall.nft");
+    let network = format!("ip link set lo up; nft -f '{rules}'; exec \"$@\"");
+    server.setup.through = ["unshare", "--net", "sh", "-ec", &network, "sh"].map(str::to_owned).into();
+    server.setup.listen = "0.0.0.0:9000".parse().expect("an address");
+    server.setup.admin = "0.0.0.0:8080".parse().expect("an address");
+    server.restart();
+    let pid = server.running().pid();
+    let machines = [
+        ("10.0.5.5", "9000\n"),
+        ("10.0.9.5", "8080\n9000\n"),
+        ("10.0.1.12", "7000\n9000\n"),
+        ("10.1.0.5", ""),
+    ];
+    for (nth, (address, open_ports)) in machines.into_iter().enumerate() {
+        let probe = format!(
+            "ip link add out type veth peer name in{nth} netns {pid}
+             ip address add {address} peer 10.0.1.11 dev out; ip link set out up
+             nsenter --net --target {pid} sh -ec \
+                 'ip address add 10.0.1.11 peer {address} dev in{nth}; ip link set in{nth} up'
+             for port in 7000 8080 9000; do
+                 (timeout 5 bash -c \"exec 3<>/dev/tcp/10.0.1.11/$port\" && echo $port) &
+             done | sort"
+        );
+        let output = must(Command::new("unshare").args(["--net", "sh", "-ec", &probe]).output());
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert_eq!(String::from_utf8_lossy(&output.stdout), open_ports, "from {address}");
+    }
+}
+
 /// A command for a stopped copy changed the original, which has the same credentials.
 #[test]
 #[ignore = "needs network namespaces (root) and iproute2"]

@@ -184,9 +184,12 @@ fn set_placement_defaults(cluster: &mut ClusterConfig, host: HostId, volumes: &[
     if cluster.location.host.is_empty() {
         cluster.location.host = format!("server-{host}");
     }
-    if cluster.weight > 0 {
-        return;
+    if cluster.weight == 0 {
+        cluster.weight = default_weight(volumes);
     }
+}
+
+fn default_weight(volumes: &[VolumePath]) -> u16 {
     let of_file_system = || {
         let folder = std::fs::File::open(volumes[0].path.parent()?).ok()?;
         stria_runtime::file_system_bytes(&folder).ok().map(|(_, total)| total)
@@ -195,7 +198,7 @@ fn set_placement_defaults(cluster: &mut ClusterConfig, host: HostId, volumes: &[
         0 => of_file_system().unwrap_or(0),
         on_devices => on_devices,
     };
-    cluster.weight = u64::clamp(bytes / BYTES_PER_WEIGHT, 1, 10_000) as u16;
+    u64::clamp(bytes / BYTES_PER_WEIGHT, 1, 10_000) as u16
 }
 
 /// Loads or creates the drive's identity. A new drive fetches the join bundle (the settings that
@@ -379,4 +382,24 @@ pub(super) fn note_settled(
         None => record.settled_cores = ready.iter().all(|shard| shard.rows_are_local).then_some(shards),
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_weight_follows_the_capacity_of_all_volumes() {
+        let weight = |gibibytes: &[u64]| {
+            let volume = |size: &u64| VolumePath {
+                id: stria_base::VolumeId(0),
+                path: "/dev/null".into(),
+                base_bytes: 0,
+                bytes: Some(size << 30),
+                new: None,
+            };
+            default_weight(&Vec::from_iter(gibibytes.iter().map(volume)))
+        };
+        assert_eq!([weight(&[1]), weight(&[1_000]), weight(&[1_000, 3_000])], [1, 100, 400]);
+    }
 }
