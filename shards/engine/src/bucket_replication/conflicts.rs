@@ -145,7 +145,8 @@ impl<E: Env> Replication<'_, E> {
         let from = call.cursor.clone().max(keys::start(call.bucket, RowKind::Conflict, 0).into());
         let (mut expired, mut examined, mut last) = (Vec::<Box<[u8]>>::new(), 0, None);
         let scan = self.engine.0.store.scan_rows(call.pg, Bound::Excluded(&from), |key, row| {
-            if examined == PAGE_JOBS || !key.starts_with(&call.bucket.0.to_be_bytes()) {
+            let is_in_range = |(bucket, kind)| bucket == call.bucket && kind <= RowKind::Tombstone;
+            if examined == PAGE_JOBS || !keys::bucket_and_kind(key).is_some_and(is_in_range) {
                 return ControlFlow::Break(());
             }
             (examined, last) = (examined + 1, Some(key.into()));

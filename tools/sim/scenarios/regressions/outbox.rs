@@ -2,6 +2,7 @@
 
 mod concurrency;
 mod sequencer;
+mod site_rows;
 
 use std::{rc::Rc, sync::Arc};
 
