@@ -66,5 +66,6 @@ mod tests {
         let [one, other] = [(); 2].map(|()| Vec::from_iter(pauses(RETRY_TIMEOUT)));
         assert!((Duration::from_secs(16)..=RETRY_TIMEOUT).contains(&one.iter().sum()), "{one:?}");
         assert_ne!(one, other);
+        assert!(one[0] <= one[1] && one[0] * 8 <= one[4], "{one:?}");
     }
 }

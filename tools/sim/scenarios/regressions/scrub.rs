@@ -102,6 +102,22 @@ fn a_deep_scrub_is_expedited_at_any_moment_and_across_a_restart() {
 }
 
 #[test]
+fn an_expedited_scrub_keeps_to_its_share_of_the_simulated_time() {
+    let pass_ns = |share_percent| {
+        let machine = machine(100);
+        let drive = up(&machine, 1);
+        (0..8).for_each(|number| put_large_in(&machine, &drive, PgId(2), number).expect("there is space"));
+        let (store, begun_ns) = (drive.stores[0].clone(), machine.world.now_ns());
+        store.configure_scrub(ScrubConfig { share_percent, ..ScrubConfig::default() });
+        store.expedite_scrub(true);
+        run(&machine, async move { drop(store.scrub_deep().await) });
+        machine.world.now_ns() - begun_ns
+    };
+    let (unlimited, limited) = (pass_ns(100), pass_ns(10));
+    assert!(limited > 5 * unlimited, "{limited} ns against {unlimited} ns");
+}
+
+#[test]
 fn a_shallow_scrub_resumes_at_the_next_pg() {
     let machine = machine(100);
     let drive = up(&machine, 1);

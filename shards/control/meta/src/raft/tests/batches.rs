@@ -2,17 +2,34 @@
 
 use std::time::Duration;
 
-use super::{Cluster, DRIVES, forgotten_vote};
-use crate::{Command, Consensus, ControlError, MetaError};
+use super::{Cluster, DRIVES, Net, forgotten_vote};
+use crate::{Command, Consensus, ControlError, MetaError, raft::RaftTuning};
+
+async fn log_end(cluster: &Cluster) -> u64 {
+    let state = forgotten_vote::state_of(&cluster.drive(cluster.leader(&DRIVES).await)).await;
+    state.last_log_id.expect("the drives have registered").index
+}
+
+#[tokio::test]
+async fn a_batch_size_of_one_gives_each_command_its_own_entry() {
+    const COMMANDS: u64 = 24;
+    let tuning = RaftTuning { batch_entries: 1, ..RaftTuning::default() };
+    let cluster = Cluster::form_in(Net { tuning, ..Net::default() }, &DRIVES).await;
+    let before = log_end(&cluster).await;
+    cluster.net.send_modify(|net| net.append_cost = Duration::from_millis(20));
+    let mut requests = tokio::task::JoinSet::new();
+    for nth in 0..COMMANDS {
+        let (drive, command) = (cluster.drive(1), Command::create(&format!("b{nth}"), "owner"));
+        requests.spawn(async move { drive.propose(command).await.expect("the name is free") });
+    }
+    requests.join_all().await;
+    assert!(log_end(&cluster).await - before >= COMMANDS);
+}
 
 #[tokio::test]
 async fn concurrent_commands_share_log_entries_and_get_their_own_outcomes() {
     const NAMES: u64 = 48;
     let mut cluster = Cluster::form().await;
-    let log_end = async |cluster: &Cluster| {
-        let state = forgotten_vote::state_of(&cluster.drive(cluster.leader(&DRIVES).await)).await;
-        state.last_log_id.expect("the drives have registered").index
-    };
     let before = log_end(&cluster).await;
     cluster.net.send_modify(|net| net.append_cost = Duration::from_millis(20));
     // Two drives ask for each name.
