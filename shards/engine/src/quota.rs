@@ -34,8 +34,8 @@ pub struct ReserveQuota {
     /// Whether the write replaces the key's object. It then needs an object of the quota only if it
     /// [adds one](adds_object).
     pub is_put: bool,
-    /// The ARNs of the quotas that a new reservation may exceed.
-    pub overdrawn: Vec<Arc<str>>,
+    /// Whether a new reservation is for a delete marker, which may exceed the limit of objects.
+    pub is_marker: bool,
     /// The reservation to extend, or `None` for a new one.
     pub reservation: Option<ReservationId>,
 }
@@ -72,6 +72,17 @@ pub struct QuotaShortage {
     pub limit: Amount,
     /// The amount that the write needs.
     pub needed: Amount,
+    /// Whether the write adds a delete marker.
+    pub is_marker: bool,
+}
+
+/// The most that one shard may use or reserve of a quota.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct QuotaShare {
+    /// The bound for all writes but delete markers.
+    pub amount: Amount,
+    /// The higher number of objects up to which delete markers are admitted.
+    pub objects_with_markers: u64,
 }
 
 /// Releases the quota reservation of an aborted write. The caller does not wait for the result.
@@ -100,7 +111,7 @@ pub struct SetAllotment {
     /// call.
     pub limit: Amount,
     /// The new allotment, including the shard's current usage.
-    pub allotment: Amount,
+    pub allotment: QuotaShare,
 }
 
 /// Returns the usage of each bucket on the called shard.
@@ -187,7 +198,7 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn reserve(&self, call: ReserveQuota) -> Result<ReserveOutcome, EngineError> {
-        let ReserveQuota { locator, mut amount, is_put, overdrawn, reservation } = call;
+        let ReserveQuota { locator, mut amount, is_put, is_marker, reservation } = call;
         // With credit, only the primary knows whether the key exists.
         let knows_key =
             |account: &QuotaAccount| account.limits_objects(locator.bucket) && !account.uses_credit;
@@ -202,7 +213,7 @@ impl<E: Env> Engine<E> {
         }
         let mut quota_account = self.quota_account();
         Ok(match reservation {
-            None => quota_account.reserve(locator.bucket, amount, &overdrawn),
+            None => quota_account.reserve(locator.bucket, amount, is_marker),
             Some(reservation) => quota_account.extend_reservation(reservation, amount),
         })
     }

@@ -12,8 +12,9 @@
 //! In a cluster the rows of a write are on other drives. An allotment is then *credit*: a shard
 //! does not count its rows, but the reservations that have ended since it was last frozen.
 //!
-//! Invariant: the allotments of all shards never add up to more than the limit. Nothing is stored,
-//! because startup recounts the rows. This module does no I/O. Owned by one shard.
+//! Invariant: the allotments of all shards never add up to more than the limit, or for delete
+//! markers to [`MARKER_OVERDRAFT`] times the limit. Nothing is stored, because startup recounts the
+//! rows. This module does no I/O. Owned by one shard.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,9 +23,13 @@ use stria_store::{GROUP_BYTES, PrefixUsage};
 
 use crate::{
     keys,
-    quota::{QuotaShortage, ReservationId, ReserveOutcome},
+    quota::{QuotaShare, QuotaShortage, ReservationId, ReserveOutcome},
     usage::BucketUsage,
 };
+
+/// Delete markers may raise the number of objects to this multiple of a quota. Each object of a
+/// full bucket can thus be deleted, but markers cannot grow without bound.
+const MARKER_OVERDRAFT: u64 = 2;
 
 /// First bytes of row keys: a bucket and a kind of row.
 type Group = [u8; GROUP_BYTES];
@@ -35,7 +40,7 @@ struct Allotment {
     /// The limit of the whole quota, `u64::MAX` for what is not limited.
     limit: Amount,
     /// The maximum that this shard may use or reserve.
-    allotment: Amount,
+    allotment: QuotaShare,
     /// The usage of this shard's rows, or the credit that it has used up.
     used: Amount,
     /// The sum of the reservations of writes in flight.
@@ -47,8 +52,10 @@ impl Allotment {
         self.used.plus(self.reserved)
     }
 
-    fn can_reserve(&self, more: Amount) -> bool {
-        let (limit, allotment, next) = (self.limit, self.allotment, self.taken().plus(more));
+    fn can_reserve(&self, more: Amount, is_marker: bool) -> bool {
+        let (limit, next) = (self.limit, self.taken().plus(more));
+        let QuotaShare { amount, objects_with_markers } = self.allotment;
+        let allotment = if is_marker { Amount { objects: objects_with_markers, ..amount } } else { amount };
         // A write that needs no bytes (or no objects) is not rejected because that limit is already
         // exceeded.
         let fits = |more, limit, allotment, next| more == 0 || limit == u64::MAX || next <= allotment;
@@ -58,16 +65,26 @@ impl Allotment {
 }
 
 /// Divides a quota among all shards, and returns their new allotments. Each shard gets its current
-/// usage `taken` plus an equal share of the remainder, after `needed` is set aside for shard
-/// `requester`. The flag is false if `needed` does not fit; the remainder is then still divided,
-/// for smaller writes.
+/// usage `taken` plus an equal share of the remainder, after the needed amount is set aside for
+/// shard `requester`. `stored` is the usage that no shard counts. The flag is false if the needed
+/// amount does not fit; the remainder is then still divided, for smaller writes.
 #[must_use]
 pub fn divide_quota(
-    limit: Amount,
+    shortage: &QuotaShortage,
+    stored: Amount,
     taken: &[Amount],
-    needed: Amount,
     requester: usize,
-) -> (Vec<Amount>, bool) {
+) -> (Vec<QuotaShare>, bool) {
+    let QuotaShortage { limit, needed, is_marker, .. } = *shortage;
+    let with_markers = Amount { objects: limit.objects.saturating_mul(MARKER_OVERDRAFT), ..limit };
+    let (amounts, fits) = divide(limit.minus(stored), taken, needed, requester);
+    let (overdrafts, fits_marker) = divide(with_markers.minus(stored), taken, needed, requester);
+    let shares = std::iter::zip(amounts, overdrafts)
+        .map(|(amount, overdraft)| QuotaShare { amount, objects_with_markers: overdraft.objects });
+    (shares.collect(), if is_marker { fits_marker } else { fits })
+}
+
+fn divide(limit: Amount, taken: &[Amount], needed: Amount, requester: usize) -> (Vec<Amount>, bool) {
     let all = taken.iter().fold(Amount::default(), |sum, one| sum.plus(*one));
     let fits = |limit: u64, all: u64, needed: u64| needed == 0 || all.saturating_add(needed) <= limit;
     let is_enough =
@@ -130,7 +147,7 @@ impl QuotaAccount {
             let mut part = self.allotments.remove(change.key).unwrap_or_default();
             let Some(limit) = change.new else { continue };
             part.limit = *limit;
-            part.allotment = Amount::default();
+            part.allotment = QuotaShare::default();
             if self.uses_credit {
                 part.used = Amount::default();
             }
@@ -231,12 +248,12 @@ impl QuotaAccount {
             .unwrap_or_default()
     }
 
-    /// Reserves quota for a write to a bucket. It may exceed the quotas in `overdrawn`.
-    pub fn reserve(&mut self, bucket: BucketId, amount: Amount, overdrawn: &[Arc<str>]) -> ReserveOutcome {
+    /// Reserves quota for a write to a bucket.
+    pub fn reserve(&mut self, bucket: BucketId, amount: Amount, is_marker: bool) -> ReserveOutcome {
         if !self.has_quota(bucket) {
             return ReserveOutcome::Unlimited;
         }
-        if let Err(shortage) = self.take(bucket, amount, overdrawn) {
+        if let Err(shortage) = self.take(bucket, amount, is_marker) {
             return ReserveOutcome::Exhausted(shortage);
         }
         self.next_reservation_id += 1;
@@ -249,7 +266,7 @@ impl QuotaAccount {
         let Some(bucket) = self.reservations.get(&id.0).map(|reservation| reservation.bucket) else {
             return ReserveOutcome::Unlimited;
         };
-        if let Err(shortage) = self.take(bucket, more, &[]) {
+        if let Err(shortage) = self.take(bucket, more, false) {
             return ReserveOutcome::Exhausted(shortage);
         }
         if let Some(reservation) = self.reservations.get_mut(&id.0) {
@@ -258,16 +275,17 @@ impl QuotaAccount {
         ReserveOutcome::Reserved(id)
     }
 
-    fn take(
-        &mut self,
-        bucket: BucketId,
-        amount: Amount,
-        overdrawn: &[Arc<str>],
-    ) -> Result<(), QuotaShortage> {
+    fn take(&mut self, bucket: BucketId, amount: Amount, is_marker: bool) -> Result<(), QuotaShortage> {
         let names = self.quotas.of_bucket.get(&bucket).map(Vec::as_slice).unwrap_or_default();
-        for name in names.iter().filter(|name| !overdrawn.contains(name)) {
-            if let Some(part) = self.allotments.get(name).filter(|part| !part.can_reserve(amount)) {
-                return Err(QuotaShortage { quota: name.clone(), limit: part.limit, needed: amount });
+        for name in names {
+            if let Some(part) = self.allotments.get(name).filter(|part| !part.can_reserve(amount, is_marker))
+            {
+                return Err(QuotaShortage {
+                    quota: name.clone(),
+                    limit: part.limit,
+                    needed: amount,
+                    is_marker,
+                });
             }
         }
         names.iter().for_each(|name| reserve(&mut self.allotments, name, amount));
@@ -317,7 +335,7 @@ impl QuotaAccount {
     /// amount used and reserved. Returns `None` if this shard has a different limit.
     pub fn freeze_allotment(&mut self, quota: &str, limit: Amount) -> Option<Amount> {
         let part = self.allotments.get_mut(quota).filter(|part| part.limit == limit)?;
-        part.allotment = Amount::default();
+        part.allotment = QuotaShare::default();
         if self.uses_credit {
             part.used = Amount::default();
         }
@@ -325,7 +343,7 @@ impl QuotaAccount {
     }
 
     /// Sets this shard's allotment of a quota, unless its limit has changed meanwhile.
-    pub fn set_allotment(&mut self, quota: &str, limit: Amount, allotment: Amount) {
+    pub fn set_allotment(&mut self, quota: &str, limit: Amount, allotment: QuotaShare) {
         if let Some(part) = self.allotments.get_mut(quota).filter(|part| part.limit == limit) {
             part.allotment = allotment;
         }

@@ -31,10 +31,6 @@ const PROPAGATION_RETRY_NS: u64 = 1_000_000;
 /// Time limit for a reservation that keeps losing to other writes, in nanoseconds.
 const WAIT_NS_MAX: u64 = 10_000_000_000;
 
-/// Delete markers may raise the number of objects to this multiple of a quota. Each object of a
-/// full bucket can thus be deleted, but markers cannot grow without bound.
-const MARKER_OVERDRAFT: u64 = 2;
-
 /// The row that a write adds, which determines its charge to an object quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewRow {
@@ -152,7 +148,7 @@ async fn reserve(
         locator: locator.clone(),
         amount: Amount { bytes, objects: row.objects() },
         is_put: matches!(row, NewRow::Object | NewRow::DeleteMarker),
-        overdrawn: Vec::new(),
+        is_marker: row == NewRow::DeleteMarker,
         reservation: room,
     };
     while state.env.mono_ns() < give_up_ns {
@@ -172,13 +168,6 @@ async fn reserve(
             {
                 // In a cluster the reserving shard cannot know that.
                 request.amount.objects = 0;
-            }
-            LimitResponse::Quota(QuotaOutcome::Exceeded(taken))
-                if row == NewRow::DeleteMarker
-                    && taken.objects < shortage.limit.objects.saturating_mul(MARKER_OVERDRAFT) =>
-            {
-                // The bucket's other quotas are still checked, because a tenant controls some.
-                request.overdrawn.push(shortage.quota);
             }
             LimitResponse::Quota(QuotaOutcome::Exceeded(taken)) if seems_full => {
                 return Err(exceeded(&shortage, taken, row).into());
@@ -207,7 +196,7 @@ async fn destroys_object(state: &CoreState, locator: &ObjectLocator) -> bool {
 }
 
 fn exceeded(shortage: &QuotaShortage, taken: Amount, row: NewRow) -> S3Error {
-    let QuotaShortage { quota, limit, needed: want } = shortage;
+    let QuotaShortage { quota, limit, needed: want, .. } = shortage;
     let are_bytes = want.bytes > limit.bytes.saturating_sub(taken.bytes);
     let (limit, taken, what) = match are_bytes {
         true => (limit.bytes, taken.bytes, "bytes"),

@@ -40,6 +40,11 @@ fn check_versions_and_markers(topology: Topology) {
     assert_eq!(usage(&store, ["noncurrent_versions", "delete_markers"]), (6, [3, 3]));
     store.ok(delete(&format!("/docs/b?versionId={}", markers[1])));
     assert_eq!(usage(&store, ["noncurrent_versions", "delete_markers"]), (5, [2, 2]));
+
+    // The markers of a batch are written concurrently.
+    let keys = Vec::from_iter((0..100).map(|number| number.to_string()));
+    let batch = store.ok(delete_keys("docs", &Vec::from_iter(keys.iter().map(String::as_str)))).text();
+    assert_eq!(elements(&batch, "Code"), ["QuotaExceeded"; 99]);
 }
 
 #[test]

@@ -43,7 +43,7 @@ impl Shard {
 
     fn write(&mut self, bytes: u64) -> Option<QuotaShortage> {
         self.count();
-        match self.quota_account.reserve(BUCKET, Amount { bytes, objects: 1 }, &[]) {
+        match self.quota_account.reserve(BUCKET, Amount { bytes, objects: 1 }, false) {
             ReserveOutcome::Reserved(id) => {
                 self.writes.push((id, bytes));
                 None
@@ -72,7 +72,7 @@ struct Round {
     levels: Vec<Amount>,
     /// The new allotments once all shards have reported their usage, and the number of shards that
     /// have received theirs.
-    allotments: Option<(Vec<Amount>, usize)>,
+    allotments: Option<(Vec<QuotaShare>, usize)>,
 }
 
 impl Round {
@@ -82,7 +82,7 @@ impl Round {
 
     /// Takes the next step; true at the end. `refused` is called when the limit leaves too little.
     fn step(&mut self, shards: &mut [Shard], refused: &mut dyn FnMut()) -> bool {
-        let QuotaShortage { quota, limit, needed } = self.shortage.clone();
+        let QuotaShortage { quota, limit, .. } = self.shortage.clone();
         if let Some((allotments, known)) = &mut self.allotments {
             shards[*known].count();
             shards[*known].quota_account.set_allotment(&quota, limit, allotments[*known]);
@@ -96,13 +96,18 @@ impl Round {
         if self.levels.len() < SHARDS {
             return false;
         }
-        let (allotments, is_enough) = divide_quota(limit, &self.levels, needed, self.shard);
+        let (allotments, is_enough) =
+            divide_quota(&self.shortage, Amount::default(), &self.levels, self.shard);
         self.allotments = Some((allotments, 0));
         if !is_enough {
             refused();
         }
         false
     }
+}
+
+fn share(amount: Amount) -> QuotaShare {
+    QuotaShare { amount, objects_with_markers: amount.objects }
 }
 
 struct TestRng(u64);
@@ -217,9 +222,9 @@ fn a_shard_that_knows_another_limit_takes_no_part() {
     shard.quota_account.set_quotas(&quotas(limit));
     shard.count();
     assert_eq!(shard.quota_account.freeze_allotment(QUOTA, old), None);
-    shard.quota_account.set_allotment(QUOTA, old, old);
+    shard.quota_account.set_allotment(QUOTA, old, share(old));
     assert!(shard.write(1).is_some(), "the allotment is unchanged");
-    shard.quota_account.set_allotment(QUOTA, limit, limit);
+    shard.quota_account.set_allotment(QUOTA, limit, share(limit));
     assert!(shard.write(1).is_none());
 }
 
@@ -229,9 +234,9 @@ fn an_overwrite_reserves_no_object() {
     let mut shard = Shard { rows: vec![5; 3], ..Shard::default() };
     shard.quota_account.set_quotas(&quotas(limit));
     shard.count();
-    shard.quota_account.set_allotment(QUOTA, limit, limit);
+    shard.quota_account.set_allotment(QUOTA, limit, share(limit));
     let ReserveOutcome::Reserved(id) =
-        shard.quota_account.reserve(BUCKET, Amount { bytes: 9, objects: 0 }, &[])
+        shard.quota_account.reserve(BUCKET, Amount { bytes: 9, objects: 0 }, false)
     else {
         panic!("bytes are not limited")
     };
@@ -277,8 +282,8 @@ fn changed_quotas_give_the_same_account_as_a_recount() {
                 .for_each(|account| account.recount(sums()));
             assert_eq!(format!("{:?}", accounts[0].allotments), format!("{:?}", accounts[1].allotments));
             for account in &mut accounts {
-                account.allotments.values_mut().for_each(|part| part.allotment.objects = step);
-                account.reserve(BucketId(step % 4), Amount { bytes: step, objects: 0 }, &[]);
+                account.allotments.values_mut().for_each(|part| part.allotment.amount.objects = step);
+                account.reserve(BucketId(step % 4), Amount { bytes: step, objects: 0 }, false);
                 account.end(ReservationId(step / 2));
             }
         }

@@ -64,7 +64,7 @@ impl<E: Env> ClusterLimits<E> {
     }
 
     async fn redistribute(&self, request: QuotaRequest) -> Option<QuotaOutcome> {
-        let (shard, QuotaShortage { quota, limit, needed }) = (&self.shard, request.shortage);
+        let (shard, QuotaShortage { quota, limit, .. }) = (&self.shard, request.shortage.clone());
         let live_shards = shard.live_shards();
         let requester = live_shards.iter().position(|live| *live == (request.drive, request.shard))?;
         self.highest_round.update(|round| round + 1);
@@ -82,7 +82,7 @@ impl<E: Env> ClusterLimits<E> {
         let reserved: Vec<Amount> = join_all(freezes).await.into_iter().collect::<Option<_>>()?;
         let usage = usage_on(shard, &live_shards, shard.engine.buckets_under(&quota)).await?;
         let used = usage.values().fold(Amount::default(), |sum, one| sum.plus(one.amount()));
-        let (credits, is_enough) = divide_quota(limit.minus(used), &reserved, needed, requester);
+        let (credits, is_enough) = divide_quota(&request.shortage, used, &reserved, requester);
         let grants = live_shards.iter().zip(credits).map(|((drive, shard_id), credit)| {
             let grant = GrantCredit { quota: quota.clone(), limit, ballot, credit };
             shard.call_within(*drive, PgId(shard_id.0), grant, timeouts::FAST_RPC)

@@ -47,8 +47,25 @@ struct QuotaState {
     lock: Rc<Semaphore>,
     /// Number of completed redistributions.
     rounds: Cell<u64>,
-    /// Set if the last request exceeded the quota: the requested amount and the total usage.
-    refused: Cell<Option<(Amount, Amount)>>,
+    /// The last request, if it exceeded the quota.
+    refused: Cell<Option<Refusal>>,
+}
+
+#[derive(Clone, Copy)]
+struct Refusal {
+    needed: Amount,
+    is_marker: bool,
+    /// The total usage at that time.
+    used: Amount,
+}
+
+impl Refusal {
+    /// Whether a request that waited meanwhile exceeds the quota too.
+    fn applies_to(&self, other: &QuotaShortage) -> bool {
+        self.needed.bytes <= other.needed.bytes
+            && self.needed.objects <= other.needed.objects
+            && (self.is_marker || !other.is_marker)
+    }
 }
 
 impl QuotaDistributor {
@@ -62,15 +79,16 @@ impl QuotaDistributor {
             Rc::new(QuotaState { lock: Semaphore::new(1), rounds: Cell::new(0), refused: Cell::new(None) })
         };
         let state = self.0.borrow_mut().entry(request.shortage.quota.clone()).or_insert_with(new).clone();
-        let (before, needed) = (state.rounds.get(), request.shortage.needed);
+        let before = state.rounds.get();
+        let QuotaShortage { needed, is_marker, .. } = request.shortage;
         let _permit = state.lock.take(1).await;
         if state.rounds.get() != before {
             // Another request redistributed the quota while this one waited for the lock. If that
             // request exceeded the quota and asked for no more than this one, this one exceeds it
             // too. Otherwise let the caller retry with its new share.
             return match state.refused.get() {
-                Some((other, used)) if other.bytes <= needed.bytes && other.objects <= needed.objects => {
-                    QuotaOutcome::Exceeded(used)
+                Some(refusal) if refusal.applies_to(&request.shortage) => {
+                    QuotaOutcome::Exceeded(refusal.used)
                 }
                 _ => QuotaOutcome::Redistributed,
             };
@@ -80,7 +98,7 @@ impl QuotaDistributor {
             state.rounds.set(before + 1);
         }
         state.refused.set(match outcome {
-            QuotaOutcome::Exceeded(used) => Some((needed, used)),
+            QuotaOutcome::Exceeded(used) => Some(Refusal { needed, is_marker, used }),
             _ => None,
         });
         outcome

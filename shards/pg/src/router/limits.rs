@@ -157,12 +157,13 @@ async fn redistribute<E: Env>(
     router: &Router<E>,
     QuotaRequest { shortage, shard: requester, .. }: QuotaRequest,
 ) -> QuotaOutcome {
-    let QuotaShortage { quota, limit, needed } = shortage;
+    let QuotaShortage { quota, limit, .. } = shortage.clone();
     let level = |shard| router.run_on(shard, FreezeAllotment { quota: quota.clone(), limit });
     let levels = join_all(router.shards().map(level)).await;
     let used: Option<Vec<Amount>> = levels.into_iter().map(|level| level.ok().flatten()).collect();
     let Some(used) = used else { return QuotaOutcome::Unavailable };
-    let (allotments, is_enough) = stria_engine::divide_quota(limit, &used, needed, usize::from(requester.0));
+    let (allotments, is_enough) =
+        stria_engine::divide_quota(&shortage, Amount::default(), &used, usize::from(requester.0));
     let raise =
         |(shard, allotment)| router.run_on(shard, SetAllotment { quota: quota.clone(), limit, allotment });
     join_all(router.shards().zip(allotments).map(raise)).await;

@@ -195,7 +195,8 @@ fn limit_requests_keep_their_encoding() {
         (String::new(), std::sync::Arc::<str>::from("q"), Amount { bytes: 1, objects: 2 });
     let (ballot, amount) =
         (Ballot { round: 3, drive: stria_placement::DriveId(4) }, Amount { bytes: 5, objects: 6 });
-    let shortage = stria_engine::quota::QuotaShortage { quota: quota.clone(), limit, needed: amount };
+    let shortage =
+        stria_engine::quota::QuotaShortage { quota: quota.clone(), limit, needed: amount, is_marker: true };
     let request = LimitRequest::Quota(QuotaRequest { shortage, drive: DriveId(8), shard: ShardId(7) });
     rpc(&mut text, RequestLimit(request), LimitResponse::Quota(QuotaOutcome::Exceeded(amount)));
     let tokens = TokenRequest {
@@ -211,7 +212,8 @@ fn limit_requests_keep_their_encoding() {
         LimitResponse::Rate(TokenGrant { count: 5, wait_ns: 6 }),
     );
     rpc(&mut text, FreezeCredit { quota: quota.clone(), limit, ballot }, Ok(amount));
-    rpc(&mut text, GrantCredit { quota, limit, ballot, credit: amount }, ());
+    let credit = stria_engine::quota::QuotaShare { amount, objects_with_markers: 9 };
+    rpc(&mut text, GrantCredit { quota, limit, ballot, credit }, ());
     rpc(
         &mut text,
         GetUsage(vec![BucketId(8)]),

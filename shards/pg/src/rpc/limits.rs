@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stria_base::{Amount, BucketId, PgId};
-use stria_engine::BucketUsage;
+use stria_engine::{BucketUsage, quota::QuotaShare};
 use stria_placement::DriveId;
 
 use crate::limits::LimitRequest;
@@ -37,7 +37,7 @@ pub(crate) struct GrantCredit {
     pub(crate) limit: Amount,
     pub(crate) ballot: Ballot,
     /// It includes the reservations that the shard reported.
-    pub(crate) credit: Amount,
+    pub(crate) credit: QuotaShare,
 }
 
 /// Requests the usage of these buckets in a shard's replicas.

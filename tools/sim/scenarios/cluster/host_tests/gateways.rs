@@ -135,13 +135,7 @@ async fn reserve(gateway: &PgClient<SimEnv>, key: u64, bytes: u64) -> Option<(Qu
         let amount = Amount { bytes, objects: 0 };
         let reserved = gateway.run_on(
             shard,
-            ReserveQuota {
-                locator: locator(key),
-                amount,
-                is_put: true,
-                overdrawn: Vec::new(),
-                reservation: None,
-            },
+            ReserveQuota { locator: locator(key), amount, is_put: true, is_marker: false, reservation: None },
         );
         let shortage = match reserved.await.expect("the shard runs").expect("no row is read") {
             ReserveOutcome::Reserved(reservation) => return Some((shard, reservation)),
