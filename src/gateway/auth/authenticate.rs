@@ -121,12 +121,14 @@ fn check_is_signed(head: &Head, route: &Route<'_>) -> Result<(), S3Error> {
     let is_safe = |one: &&SubResource| **one == SubResource::ListType || is_signed_in_v2(one.name());
     match SubResource::ALL.iter().filter(is_asked).find(|one| !is_safe(one)) {
         None => Ok(()),
-        Some(one) => {
-            let message =
-                "Signature version 2 does not cover this parameter. Sign the request with version 4.";
-            Err(S3Error::new(ErrorCode::AccessDenied, message).with("Parameter", one.name().as_bytes()))
-        }
+        Some(one) => Err(not_signed_in_v2(one.name())),
     }
+}
+
+/// The error for a query parameter that changes the operation of a SigV2 request.
+pub(crate) fn not_signed_in_v2(parameter: &str) -> S3Error {
+    let message = "Signature version 2 does not cover this parameter. Sign the request with version 4.";
+    S3Error::new(ErrorCode::AccessDenied, message).with("Parameter", parameter.as_bytes())
 }
 
 /// The identity of an access key whose signature verified.

@@ -19,6 +19,7 @@ pub mod required_access;
 pub mod services;
 mod upload;
 
+pub(crate) use authenticate::not_signed_in_v2;
 pub use authenticate::{authenticate, authenticate_api_call, authenticate_form, authenticate_query_api};
 use stria_base::consistency::ReadConsistency;
 use stria_bucket::{

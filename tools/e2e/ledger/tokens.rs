@@ -104,6 +104,9 @@ fn only_the_operator_deletes_a_ledger_that_has_entries() {
     let forced = delete(&format!("/{name}?x-stria-delete-ledger")).by(key.0, key.1);
     assert!(forced.send_to(port).expect(403).text().contains("Only the operator"));
     delete(&format!("/{name}")).send_to(port).expect_error(403, "LedgerImmutable");
+    let altered =
+        crate::s3::presigned::presign_v2("DELETE", &format!("/{name}/"), &[]) + "&x-stria-delete-ledger";
+    assert!(unsigned(port, delete(&altered)).expect(403).text().contains("does not cover this parameter"));
     assert!(stria(port, &["ledger", "remove", name]).expect_err("unconfirmed").contains("its entries (1)"));
     stria(port, &["ledger", "remove", name, "--yes"]).expect("deleted");
     head(&format!("/{name}")).send_to(port).expect(404);

@@ -198,15 +198,20 @@ impl<'a> LedgerView<'a> {
     }
 }
 
+/// The parameter of DeleteBucket that destroys a ledger.
+const FORCED_DELETION: &str = "x-stria-delete-ledger";
+
 /// Whether a DeleteBucket asks to destroy a ledger with its entries, which only the operator may.
 pub(super) fn is_forced_deletion(request: &Request<'_>) -> Result<bool, S3Error> {
     let bucket = request.bucket()?;
-    if bucket.services.ledger.is_none()
-        || Query::new(request.head.query()).get_raw("x-stria-delete-ledger").is_none()
+    if bucket.services.ledger.is_none() || Query::new(request.head.query()).get_raw(FORCED_DELETION).is_none()
     {
         return Ok(false);
     }
     crate::auth::services::check_operator(request, "delete a ledger that has entries")?;
+    if stria_sigv4::claims_v2(request.head) {
+        return Err(auth::not_signed_in_v2(FORCED_DELETION));
+    }
     if bucket.settings.lock.is_some() {
         return Err(S3Error::new(ErrorCode::LedgerImmutable, "A ledger with object lock cannot be deleted."));
     }
