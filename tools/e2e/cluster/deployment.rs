@@ -160,9 +160,16 @@ fn a_pair_with_arbitrary_names_keeps_its_roles_and_survives_the_loss_of_its_prim
     beta.send(&get("/kept/key")).expect(200).expect_body(&body(50_000, 1));
     put("/kept/new", "refused").send_once_to(beta.s3).expect(503);
 
-    let _primary = start([&alpha]);
+    let [primary] = start([&alpha]);
     beta.send(&put("/kept/new", "accepted")).expect(200);
     beta.wait_for_status("alpha as the leader", |status| status.leader == Some(13));
+
+    drop(primary);
+    beta.wait_for_status("read-only host", |status| status.is_read_only);
+    let report = beta.run(&["recover", "--lost", "alpha", "--accept-loss"]);
+    assert!(report.contains("accepts writes again"), "{report}");
+    let response = beta.send(&put("/kept/alone", "accepted")).expect(200);
+    assert_eq!(response.must("x-stria-durable"), "all");
 }
 
 #[test]

@@ -53,7 +53,7 @@ pub use pair::{PairMode, PairRules};
 pub use plan::{
     PgReport, PlanningHints, REPLICATION_FACTOR, RebalanceLimits, apply_report, drives_reserved_for_replicas,
     initial_mappings, is_mirror, min_replicas, misplaced_pgs, plan_changes, plan_changes_with_hints,
-    should_store, target_replicas,
+    replicas_for_write_all, should_store, target_replicas,
 };
 pub use policy::{
     ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FRAGMENTS_MAX, PlacementAlgorithm, PolicyChange,

@@ -37,6 +37,14 @@ pub fn min_replicas(map: &ClusterMap) -> usize {
     if has_witness && map.replicas() == REPLICATION_FACTOR { 2 } else { map.replicas() }
 }
 
+/// Returns the number of replicas that the write level `all` needs. It is below [`min_replicas`]
+/// only if the cluster has fewer drives, as after it has given up a host of a pair. Drives that are
+/// down or out still count.
+#[must_use]
+pub fn replicas_for_write_all(map: &ClusterMap) -> usize {
+    map.storage_drives().take(min_replicas(map)).count()
+}
+
 /// Returns the number of replicas that each PG should have: the configured count, or the number of
 /// storage drives if that is lower.
 #[must_use]

@@ -9,7 +9,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
-use stria_placement::min_replicas;
+use stria_placement::replicas_for_write_all;
 use stria_store::NewBody;
 
 use super::PgClient;
@@ -61,7 +61,7 @@ impl<E: Env> Levels<'_, E> {
         let Some(client) = self.0.client() else { return true };
         let map = client.view.map();
         map.mapping(pg).is_some_and(|mapping| {
-            mapping.acting.len() >= min_replicas(&map)
+            mapping.acting.len() >= replicas_for_write_all(&map)
                 && map.count_up_drives(&mapping.acting) == mapping.acting.len()
         })
     }

@@ -19,7 +19,7 @@ use stria_engine::{
     keys,
 };
 use stria_env::{Env, sync::race};
-use stria_placement::min_replicas;
+use stria_placement::replicas_for_write_all;
 
 use super::CallExecutor;
 use crate::{
@@ -112,7 +112,7 @@ impl<E: Env> CallExecutor<E> {
             let has_all = || {
                 let replica = shard.replica(*pg);
                 let acting = &replica.mapping().acting;
-                acting.len() >= min_replicas(&shard.map())
+                acting.len() >= replicas_for_write_all(&shard.map())
                     && acting.iter().all(|drive| replica.peering.progress().matched(*drive) >= target)
             };
             self.await_acknowledgements(|| !shard.is_current(*pg, epoch) || has_all()).await?;
