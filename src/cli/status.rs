@@ -490,7 +490,19 @@ fn network_problem(health: &HealthDetails, names: &DriveNames) -> Option<Problem
 fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
     let Some(it): Option<&HealthDetails> = health.details.as_ref() else { return Vec::new() };
     let is_alone = !is_cluster;
+    let renew = "see docs/how-to/host-certificates.md#renew-a-certificate";
     let all = [
+        (
+            it.host_certificate_seconds_left == Some(0),
+            "this host's certificate has expired, so the other hosts refuse it and seem to be down",
+            renew,
+        ),
+        (it.host_certificate_seconds_left > Some(0), "this host's certificate expires soon", renew),
+        (
+            it.host_certificate_reload_failed,
+            "the new files of this host's certificate are invalid, so it keeps the previous one",
+            "the server's log names the reason",
+        ),
         (!it.cores_not_responding.is_empty(), "a core does not respond", "restart the server"),
         (it.drive_not_responding, "a drive hangs that cannot be left out", "check the kernel's log"),
         (

@@ -6,6 +6,7 @@ use axum::{
     http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
+use rustls::pki_types::UnixTime;
 use stria_api::{
     drives::{DriveCondition, LocalDriveStatus},
     routes::{GetHealth, GetScrub, GetTop, GetUsage},
@@ -76,6 +77,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
     let overwritten = overwritten_drives(state);
     let is_ok = findings == Findings::default() && full_index.is_empty() && overwritten.is_empty();
     let status = outage.or(problem).unwrap_or(if is_ok { "ok" } else { "degraded" });
+    let certificate = info.host_certificate.as_ref();
     let details = HealthDetails {
         s3: info.s3.clone(),
         process: info.process_id.clone(),
@@ -100,6 +102,8 @@ pub(super) async fn health(state: &AdminState) -> Response {
         drives_overwritten: overwritten,
         declarations_failed: findings.setup_errors,
         root_keys_missing: info.missing_root_keys.clone(),
+        host_certificate_seconds_left: certificate.and_then(|it| it.seconds_left_if_few(UnixTime::now())),
+        host_certificate_reload_failed: certificate.is_some_and(|it| it.has_failed_reload()),
         sync: info.sync.clone(),
     };
     // A restart would end the reads of a read-only host.

@@ -192,6 +192,9 @@ fn rotating_the_ca_disconnects_no_host_but_an_expiry_does() {
     wait_for("the new certificate", || (expiry() == until_s).then_some(()));
     wait_for_log(&servers[0].running, "the peer's certificate has expired", 1);
     wait_for("its failure", || (drive_status(3, &servers[0])["is_up"] == false).then_some(()));
+    wait_for_log(&servers[2].running, "the certificate in --node-tls-cert has expired", 1);
+    let status = servers[2].setup().run(&["status"]).expect_err("a problem").to_string();
+    assert!(status.contains("warning: this host's certificate has expired"), "{status}");
     for server in &servers {
         let log = server.running.log();
         assert!(log.lines().filter(|it| it.contains(DISCONNECTED)).all(|it| it.contains("expired")), "{log}");

@@ -22,7 +22,7 @@ use std::{
     fmt,
     sync::{
         Arc, LazyLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -259,19 +259,22 @@ fn split_chain<'a, 'der>(
 
 /// The current [`HostCertificate`] of a process. Clones share it, and read it without locks.
 #[derive(Clone, Debug)]
-pub struct SharedCertificate(Arc<ArcSwap<HostCertificate>>);
+pub struct SharedCertificate {
+    current: Arc<ArcSwap<HostCertificate>>,
+    has_failed_reload: Arc<AtomicBool>,
+}
 
 impl SharedCertificate {
     /// Shares `certificate`.
     #[must_use]
     pub fn new(certificate: HostCertificate) -> Self {
-        Self(Arc::new(ArcSwap::from_pointee(certificate)))
+        Self { current: Arc::new(ArcSwap::from_pointee(certificate)), has_failed_reload: Arc::default() }
     }
 
     /// Returns the certificate that handshakes use now.
     #[must_use]
     pub fn current(&self) -> Arc<HostCertificate> {
-        self.0.load_full()
+        self.current.load_full()
     }
 
     /// Makes all further handshakes use `certificate` and its rules.
@@ -280,12 +283,34 @@ impl SharedCertificate {
     /// If only one of the old and the new certificate has rules. That takes a restart.
     pub fn replace(&self, certificate: HostCertificate) {
         assert_eq!(certificate.rules.is_some(), self.is_required(), "a reload keeps the options");
-        self.0.store(Arc::new(certificate));
+        self.current.store(Arc::new(certificate));
+        self.has_failed_reload.store(false, Ordering::Relaxed);
+    }
+
+    /// Records that the files have changed, but are invalid. [`Self::replace`] clears this.
+    pub fn mark_failed_reload(&self) {
+        self.has_failed_reload.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the last change of the files was refused.
+    #[must_use]
+    pub fn has_failed_reload(&self) -> bool {
+        self.has_failed_reload.load(Ordering::Relaxed)
+    }
+
+    /// Returns the seconds until the certificate expires, if it is in the last tenth of its
+    /// lifetime. Returns 0 once it has expired.
+    #[must_use]
+    pub fn seconds_left_if_few(&self, now: UnixTime) -> Option<u64> {
+        let certificate = self.current.load();
+        let (from_s, until_s) = (certificate.not_before.as_secs(), certificate.not_after.as_secs());
+        let left_s = until_s.saturating_sub(now.as_secs());
+        (left_s <= until_s.saturating_sub(from_s) / 10).then_some(left_s)
     }
 
     /// Whether peers need a certificate too.
     pub(crate) fn is_required(&self) -> bool {
-        self.0.load().rules.is_some()
+        self.current.load().rules.is_some()
     }
 }
 

@@ -2,14 +2,12 @@
 
 use rustls::pki_types::UnixTime;
 use stria_config::tls::{HostCertificateFiles, LOOK_INTERVAL, TlsError};
-use stria_peer::operator_ca::{HostCertificate, SharedCertificate};
+use stria_peer::operator_ca::SharedCertificate;
 
 use crate::{serve::checks, task};
 
 /// The time between two warnings that the certificate expires, in seconds.
 const WARNING_INTERVAL_S: u64 = 3_600;
-/// The warnings begin when one in this many parts of the certificate's lifetime is left.
-const WARNING_DIVISOR: u64 = 10;
 
 /// A certificate that is in use, and the files from which it is renewed.
 pub(super) struct WatchedCertificate {
@@ -34,24 +32,33 @@ impl WatchedCertificate {
             tokio::time::sleep(LOOK_INTERVAL).await;
             let reloaded;
             (reloaded, files) = task::blocking(move || (files.reload(), files)).await;
-            match reloaded.map(|loaded| loaded.map_err(|error| error.to_string())) {
+            match reloaded.map(|loaded| loaded.map_err(|error| error.to_string().replace('\n', "; "))) {
                 None => {}
                 Some(Ok(certificate)) => {
                     shared.replace(certificate);
-                    last_error = None;
+                    (last_error, next_warning_s) = (None, 0);
                     tracing::info!("reloaded the TLS certificate and the CAs of the peer port");
                 }
                 Some(Err(error)) if last_error.as_ref() == Some(&error) => {}
                 Some(Err(error)) => {
                     tracing::error!(%error, "cannot reload the TLS certificate of the peer port; keeping the previous one");
+                    shared.mark_failed_reload();
                     last_error = Some(error);
                 }
             }
-            let now_s = UnixTime::now().as_secs();
-            if let Some(seconds_left) =
-                seconds_left_if_few(&shared.current(), now_s).filter(|_| now_s >= next_warning_s)
-            {
-                next_warning_s = now_s + WARNING_INTERVAL_S;
+            let now = UnixTime::now();
+            let Some(seconds_left) =
+                shared.seconds_left_if_few(now).filter(|_| now.as_secs() >= next_warning_s)
+            else {
+                continue;
+            };
+            if seconds_left == 0 {
+                next_warning_s = now.as_secs() + WARNING_INTERVAL_S;
+                tracing::error!(
+                    "the certificate in --node-tls-cert has expired, so other hosts refuse this one; renew it"
+                );
+            } else {
+                next_warning_s = now.as_secs() + WARNING_INTERVAL_S.min(seconds_left);
                 tracing::warn!(
                     seconds_left,
                     "the certificate in --node-tls-cert is expiring; renew it, or other hosts will refuse this one"
@@ -59,10 +66,4 @@ impl WatchedCertificate {
             }
         }
     }
-}
-
-fn seconds_left_if_few(certificate: &HostCertificate, now_s: u64) -> Option<u64> {
-    let (from_s, until_s) = (certificate.not_before.as_secs(), certificate.not_after.as_secs());
-    Some(until_s.saturating_sub(now_s))
-        .filter(|left_s| *left_s <= until_s.saturating_sub(from_s) / WARNING_DIVISOR)
 }
