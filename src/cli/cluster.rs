@@ -105,7 +105,11 @@ pub(super) fn redundancy(status: &ClusterStatus) -> String {
     let drives = status.count_drives(|drive| !matches!(drive.state, DriveRole::Witness | DriveRole::Removed));
     let mut text = render_redundancy(&status.settings, drives, &status.failures_tolerated);
     if status.drives.len() == 2 {
-        text += "note: writes stop while either drive is down; with a third drive they continue\n";
+        let needed = match status.voters[..] {
+            [voter] => describe_drive(&status.names(), voter),
+            _ => "either drive".to_owned(),
+        };
+        let _ = writeln!(text, "note: writes stop while {needed} is down; with a third drive they continue");
     }
     for shared in status.shared_hardware.iter().filter(|shared| shared.is_allowed) {
         let (count, name) = (shared.drives.len(), &shared.name);
@@ -141,8 +145,9 @@ fn summary_line(status: &ClusterStatus) -> String {
     let leader = status.leader.map_or_else(|| "NO LEADER".to_owned(), |id| describe(id) + " is the leader");
     let backfilling: u64 = status.drives.iter().map(|drive| drive.pgs_backfilling).sum();
     let mut line = format!("{up} of {} drives are up; {leader}; {} PGs", status.drives.len(), status.pgs);
+    let serves_reads = status.is_broken_pair() && status.is_read_only;
     for (count, label) in [
-        (status.pgs_unavailable as u64, "UNAVAILABLE"),
+        (status.pgs_unavailable as u64, if serves_reads { "READ-ONLY" } else { "UNAVAILABLE" }),
         (status.pgs_degraded, "degraded"),
         (status.pgs_misplaced as u64, "misplaced"),
     ] {

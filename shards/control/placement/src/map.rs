@@ -316,7 +316,7 @@ pub enum MapError {
     NoSuchDrive,
     /// The drive was removed from the cluster.
     #[error(
-        "this drive was removed from the cluster; to use it again, empty its directory or erase its device, and add it as a new drive with a new id"
+        "this drive was removed from the cluster; to use it again, empty its directory or erase its device, and add it as a new drive with a new id; a host with --data needs another --node-id and a join token"
     )]
     Removed,
     /// The change was decided on an older map and no longer applies.
