@@ -39,7 +39,7 @@ pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let condition = condition(&wanted.conditions);
     let bucket = request.bucket()?;
     let call = Deletion::new(request, bucket, &Target { version, ..Target::of(request) }, condition);
-    let deleted = allow_missing(&wanted.conditions, call.run(request.state).await)?;
+    let deleted = conditional_outcome(&wanted.conditions, call.run(request.state).await)?;
     Ok(request.to.empty(204, |out| {
         let id = deleted.version.map(print_version).or(wanted.version_id);
         if let Some(id) =
@@ -228,14 +228,22 @@ pub fn condition(conditions: &DeleteConditions) -> WriteCondition {
 }
 
 /// Lets the deletion of a missing object succeed unless it has `If-Match`. A condition on the size
-/// or the time does not require an object. Source: S3 API reference, "DeleteObject".
-pub(super) fn allow_missing(
+/// or the time does not require an object. Source: S3 API reference, "DeleteObject". Also names
+/// these conditions if they fail.
+pub(super) fn conditional_outcome(
     conditions: &DeleteConditions,
     outcome: Result<Deleted, S3Error>,
 ) -> Result<Deleted, S3Error> {
     match outcome {
         Err(error) if error.code == ErrorCode::NoSuchKey && conditions.if_match.is_none() => {
             Ok(Deleted { existed: false, version: None, is_delete_marker: false })
+        }
+        Err(error) if error.code == ErrorCode::PreconditionFailed && conditions.if_match.is_none() => {
+            // The engine names every condition `If-Match`.
+            let [time, size] = DeleteConditions::ATTRIBUTE_HEADERS;
+            let sent = [conditions.last_modified_unix_s.map(|_| time), conditions.size_bytes.map(|_| size)];
+            let names = Vec::from_iter(sent.into_iter().flatten()).join(", ");
+            Err(S3Error::from(error.code).with("Condition", names.as_bytes()))
         }
         outcome => outcome,
     }

@@ -17,7 +17,7 @@ use stria_s3::{
 };
 
 use super::{
-    delete_object::{Deletion, allow_missing, condition},
+    delete_object::{Deletion, condition, conditional_outcome},
     store_body::read_and_reauthorize,
 };
 use crate::{
@@ -101,7 +101,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             Ok(receiver) => receiver.await.unwrap_or_else(|| Err(ErrorCode::InternalError.into())),
             Err(error) => Err(error),
         };
-        results.push(allow_missing(&entry.conditions, result));
+        results.push(conditional_outcome(&entry.conditions, result));
     }
     for (entry, result) in wanted.entries.iter().zip(&results) {
         request.to.note_access(bucket, || ObjectAccess {
