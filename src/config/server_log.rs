@@ -99,7 +99,9 @@ pub(super) fn file(read: &Reader<'_>) -> Result<Option<ServerLogFile>, ConfigErr
         }
         return Ok(None);
     };
-    if ["request-log", "audit-log"].into_iter().any(|log| read.text(log).is_some_and(|it| it.0 == path)) {
+    let resolve = |path: &str| std::fs::canonicalize(path).or_else(|_| std::path::absolute(path)).ok();
+    let is_same = |log| read.text(log).is_some_and(|(other, _)| resolve(&other) == resolve(&path));
+    if ["request-log", "audit-log"].into_iter().any(is_same) {
         return Reader::wrong("log-file", (path, source), "give each log a file of its own".to_owned());
     }
     Ok(Some(ServerLogFile { path: path.into(), rotation }))

@@ -27,12 +27,15 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 impl LogFile {
-    /// Opens the file, or makes it.
+    /// Opens the file, or makes it. A symbolic link is resolved once, so rotation leaves it alone.
     ///
     /// # Errors
     /// When it cannot be opened.
     pub fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
-        Ok(Self { path: path.to_owned(), file: open(path)?, rotation })
+        let file = open(path)?;
+        // A link to a pipe, such as `/dev/stdout`, cannot be resolved.
+        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        Ok(Self { path, file, rotation })
     }
 
     fn older(&self, nth: u32) -> PathBuf {
@@ -98,6 +101,17 @@ impl Target for Output {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rotation_keeps_a_symbolic_link() {
+        let home = tempfile::tempdir().expect("a folder");
+        let link = home.path().join("link");
+        std::os::unix::fs::symlink("log", &link).expect("linked");
+        let mut log = LogFile::open(&link, Rotation { bytes_max: Some(2), kept: 1 }).expect("opened");
+        ["one\n", "two\n"].iter().for_each(|line| log.write(line.as_bytes()).expect("written"));
+        assert!(link.is_symlink() && home.path().join("log.1").exists());
+        assert_eq!(fs::read_to_string(&link).expect("readable"), "two\n");
+    }
 
     #[test]
     fn a_long_file_is_moved_aside_and_the_oldest_goes() {
