@@ -241,7 +241,7 @@ impl StartingDrive {
     /// Returns the address to register in the cluster map, or `None` while it is unknown.
     ///
     /// That is the address at which other hosts have connected. A host with all voters must start
-    /// without them, and the supervisor corrects a loopback address later if needed.
+    /// without them, and the supervisor corrects the address later if needed.
     #[must_use]
     pub fn address(
         &self,

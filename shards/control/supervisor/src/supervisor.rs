@@ -692,12 +692,13 @@ fn exit_reason(local: DriveId, observed: &Observations<'_>) -> Option<ExitReason
         .then_some(ExitReason::Removed)
 }
 
-/// Returns the change that replaces this drive's loopback address in the map with the address that
-/// peers use. A machine's own host name often resolves to `127.0.1.1` locally.
+/// Returns the change that replaces this drive's address in the map with the one that peers use. A
+/// host that starts alone registers its former address, or the one that its name resolves to
+/// locally, which is often `127.0.1.1`.
 fn address_correction(map: &ClusterMap, local: DriveId, external: Option<SocketAddr>) -> Option<MapChange> {
     let (drive, external) = (map.drives.get(&local)?, external?);
     let registered: SocketAddr = drive.address.parse().ok()?;
-    let is_better = registered.ip().is_loopback() && !external.ip().is_loopback();
+    let is_better = registered != external && !external.ip().is_loopback();
     is_better
         .then(|| MapChange::RegisterDrive(local, Drive { address: external.to_string(), ..drive.clone() }))
 }

@@ -548,18 +548,18 @@ fn an_abandoned_bucket_deletion_is_aborted_once() {
 }
 
 #[test]
-fn a_loopback_address_is_replaced_with_the_external_one() {
+fn a_loopback_or_former_address_is_replaced_with_the_external_one() {
     let at = |address: &str| Drive { address: address.into(), incarnation: 1, ..Drive::default() };
     let correct = |registered, external: &str| {
         let map = ClusterMap { drives: [(LEADER, at(registered))].into(), ..ClusterMap::default() };
         address_correction(&map, LEADER, external.parse().ok())
     };
-    assert_eq!(
-        correct("127.0.1.1:7000", "10.0.0.1:7000"),
-        Some(MapChange::RegisterDrive(LEADER, at("10.0.0.1:7000")))
-    );
-    assert_eq!(correct("10.0.0.9:7000", "10.0.0.1:7000"), None);
-    assert_eq!(correct("127.0.0.1:7000", "127.0.0.1:7000"), None);
+    for registered in ["127.0.1.1:7000", "10.0.0.9:7000"] {
+        let expected = MapChange::RegisterDrive(LEADER, at("10.0.0.1:7000"));
+        assert_eq!(correct(registered, "10.0.0.1:7000"), Some(expected));
+    }
+    assert_eq!(correct("10.0.0.1:7000", "10.0.0.1:7000"), None);
+    assert_eq!(correct("10.0.0.1:7000", "127.0.0.1:7000"), None);
 }
 
 #[test]
