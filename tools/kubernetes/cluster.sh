@@ -26,8 +26,8 @@ SERVICES=10.96.0.0/24
 VOLUMES=24
 
 install_tools() {
-    if ! type dockerd nft ip >/dev/null 2>&1 || [ ! -e /usr/lib/cni/bridge ]; then
-        apt-get install -y --no-install-recommends docker.io containernetworking-plugins iproute2 nftables
+    if ! type dockerd nft ip jq >/dev/null 2>&1 || [ ! -e /usr/lib/cni/bridge ]; then
+        apt-get install -y --no-install-recommends docker.io containernetworking-plugins iproute2 jq nftables
     fi
     [ -e "$tools/bin/kubelet" ] || micromamba create -q -y -p "$tools" -c conda-forge \
         'kubernetes-server=1.34' 'kubernetes-node=1.34' 'kubernetes-client=1.34' kubernetes-helm etcd coredns consul

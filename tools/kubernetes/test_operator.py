@@ -208,7 +208,7 @@ class Auditor:
         self.stops = []
         self.deleted_claims = set()
         self.expects_shutdown = False
-        self.claim_deleted_by_test = None
+        self.claims_deleted_by_test = set()
         in_background(lambda: self.watch("pods", self.on_pod))
         in_background(lambda: self.watch("persistentvolumeclaims", self.on_claim))
 
@@ -221,6 +221,8 @@ class Auditor:
         raise RuntimeError(f"the watch of {kind} has ended")
 
     def on_pod(self, pod, is_deleted):
+        if HOST_LABEL not in pod["metadata"].get("labels", {}):
+            return
         uid, host = pod["metadata"]["uid"], host_of(pod)
         if is_ready(pod) and not is_deleted:
             self.ready_pods.add(uid)
@@ -236,7 +238,7 @@ class Auditor:
         host = host_of(claim)
         if is_deleted and host not in self.deleted_claims:
             self.deleted_claims.add(host)
-            if host != self.claim_deleted_by_test:
+            if host not in self.claims_deleted_by_test:
                 assert host_states()[host] == "removed", f"the claim of host {host} was deleted with its data"
 
 
@@ -335,10 +337,17 @@ class Scenario:
         assert_refused("greater than or equal to 3", lambda: create(hosts=2))
         assert_refused("the name must", lambda: create(name="a.b"))
         assert_refused("must be a size", lambda: create(storage={"size": "large"}))
+        # The operator cannot parse this resource, and must still manage the other one.
+        deep = json.loads('{"a":' * 130 + "1" + "}" * 130)
+        create(name="deep", options=deep)
         with self.step("create three hosts", [1, 2, 3]):
             SPEC["imagePullPolicy"] = "Never"
             create()
-        assert_refused("cannot shrink", lambda: change(storage={"size": "1Mi"}))
+        kubectl("delete", "stria", "deep")
+        change(resources={"requests": {"memory": "2Gi"}, "limits": {"memory": "1Gi"}})
+        wait_for("the refusal", lambda: "is invalid" in conditions().get("Progressing", {}).get("message", ""))
+        assert not self.auditor.stops
+        change(resources=None)
 
     def recreate_resource(self):
         with self.step("delete the resource, and create it on empty volumes and then on its own", [1, 2, 3]):
@@ -401,7 +410,7 @@ class Scenario:
             assert kill(lambda command, variables: command[0] == b"stria" and b"STRIA_NODE_ID=2" in variables)
         assert self.auditor.stops == [2], self.auditor.stops
         with self.step("lose a volume claim with its pod", [3, 5, 6]):
-            self.auditor.claim_deleted_by_test = 1
+            self.auditor.claims_deleted_by_test.add(1)
             kubectl("delete", "pvc/stria-1", "pod/stria-1")
         assert self.auditor.deleted_claims == {1, 2, 4}
 
@@ -416,6 +425,23 @@ class Scenario:
             change(tlsSecret="tls")
         assert self.auditor.stops == [6, 5, 3], self.auditor.stops
 
+    def recover_from_disaster(self):
+        """Runs the commands of the guide, with host 3 as the survivor."""
+        guide = (TOP / "docs/how-to/deploy-kubernetes.md").read_text().split("### Recover from a disaster")[1]
+        guide = guide.replace("-n stria ", f"-n {NAMESPACE} ").replace("stria-1", "stria-3").replace('"2,3"', '"5,6"')
+        pause, recover = re.findall(r"```sh\n(.*?)```", guide, flags=re.DOTALL)[:2]
+        self.load.is_running.clear()
+        with self.step("lose two of three volumes, and recover by the guide", [3, 7, 8]):
+            self.auditor.expects_shutdown = True
+            self.auditor.claims_deleted_by_test |= {5, 6}
+            change(paused=True)
+            wait_for("the pause", lambda: has_condition("Ready", "False", "Paused"))
+            kubectl("delete", "pvc/stria-5", "pod/stria-5", "pvc/stria-6", "pod/stria-6")
+            say(run("bash", "-ec", f"cd {WORK}\n{pause}{recover}"))
+            change(paused=False)
+            wait_for("three hosts", lambda: get("stria", "stria")["status"]["hostsUp"] == 3)
+            kubectl("exec", "stria-3", "--", "stria", "cluster", "recover", "--resume")
+
     def run(self):
         self.create_three_hosts()
         self.recreate_resource()
@@ -424,6 +450,7 @@ class Scenario:
         self.shrink()
         self.lose_volumes()
         self.enable_tls()
+        self.recover_from_disaster()
         self.load.is_running.clear()
         self.verified = self.load.verify_all(start=self.verified)
         reasons = {event["reason"] for event in get("events")["items"]}

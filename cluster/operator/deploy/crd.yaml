@@ -447,14 +447,14 @@ spec:
                 description: The volume of each host.
                 properties:
                   size:
-                    description: The size, such as 100Gi. It can be raised if the storage class allows expansion.
+                    description: |-
+                      The size, such as 100Gi. A volume gets another size if its storage class allows the
+                      expansion, or when its host is replaced.
                     maxLength: 32
                     type: string
                     x-kubernetes-validations:
                     - message: must be a size such as 100Gi
                       rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
-                    - message: volumes cannot shrink
-                      rule: "!quantity(self).isLessThan(quantity(oldSelf))"
                   storageClassName:
                     description: >-
                       The storage class of new volumes. To move a host to another class, list it in

@@ -30,6 +30,8 @@ pub const SERVICE_LABEL: &str = "stria.dev/in-service";
 pub const REVISION_ANNOTATION: &str = "stria.dev/revision";
 /// The annotation of a claim with the size as the custom resource spells it.
 pub const SIZE_ANNOTATION: &str = "stria.dev/size";
+/// The annotation of a claim with the storage class as the custom resource spells it.
+pub const CLASS_ANNOTATION: &str = "stria.dev/storage-class";
 /// The annotation of a pod that holds its configuration file. Unlike a ConfigMap, it changes for
 /// one host at a time.
 const SETUP_ANNOTATION: &str = "stria.dev/setup";
@@ -166,7 +168,7 @@ impl<'a> Manifests<'a> {
         let storage = &self.cluster.spec.storage;
         let mut metadata = self.kept_metadata(&self.host_name(id));
         metadata["labels"][HOST_LABEL] = json!(id.to_string());
-        metadata["annotations"] = json!({ SIZE_ANNOTATION: storage.size });
+        metadata["annotations"] = json!({ SIZE_ANNOTATION: storage.size, CLASS_ANNOTATION: storage.storage_class_name.clone().unwrap_or_default() });
         typed(json!({
             "metadata": metadata,
             "spec": {

@@ -8,7 +8,8 @@ use kube::{ResourceExt, api::ObjectMeta};
 
 use crate::{
     admin::ClusterView,
-    manifests::{HOST_LABEL, REVISION_ANNOTATION, SERVICE_LABEL, SIZE_ANNOTATION},
+    manifests::{CLASS_ANNOTATION, HOST_LABEL, REVISION_ANNOTATION, SERVICE_LABEL, SIZE_ANNOTATION},
+    plan::Note,
     resource::Finalization,
     roster::{HostId, Roster},
 };
@@ -27,14 +28,14 @@ pub struct Observed {
     pub desired: Desired,
     /// The roster, if its Secret exists.
     pub roster: Option<Roster>,
-    /// Whether the Secret with the cluster secret exists.
+    /// Whether the Secret with the cluster secret exists, and has all its keys.
     pub has_credentials: bool,
     /// The volume claims, which may include some of former hosts.
     pub volumes: BTreeMap<HostId, HostVolume>,
     /// The pods.
     pub pods: BTreeMap<HostId, HostPod>,
     /// The report of a host that has a quorum, or the reason why there is none.
-    pub cluster: Result<ClusterView, String>,
+    pub cluster: Result<ClusterView, Note>,
     /// The time in seconds since the Unix epoch.
     pub now_s: i64,
 }
@@ -50,6 +51,8 @@ pub struct Desired {
     pub revision: String,
     /// The size of each volume.
     pub size: String,
+    /// The storage class of new volumes; empty for the default one.
+    pub class: String,
     /// The time at which an upgrade is finalized.
     pub finalization: Finalization,
     /// The name of the Secret with the cluster secret.
@@ -98,6 +101,8 @@ pub struct HostVolume {
     pub state: VolumeState,
     /// The size that the operator has last requested.
     pub size: String,
+    /// The storage class that the operator has requested; empty for the default one.
+    pub class: String,
 }
 
 impl HostVolume {
@@ -110,8 +115,12 @@ impl HostVolume {
             _ if has_volume => VolumeState::Bound,
             _ => VolumeState::Unbound,
         };
-        let size = claim.annotations().get(SIZE_ANNOTATION).cloned().unwrap_or_default();
-        Some((host_of(&claim.metadata)?, Self { version: ObjectVersion::of(&claim.metadata), state, size }))
+        let [size, class] = [SIZE_ANNOTATION, CLASS_ANNOTATION]
+            .map(|name| claim.annotations().get(name).cloned().unwrap_or_default());
+        Some((
+            host_of(&claim.metadata)?,
+            Self { version: ObjectVersion::of(&claim.metadata), state, size, class },
+        ))
     }
 }
 
@@ -126,7 +135,7 @@ pub enum PodState {
     Running,
     /// The server passes its health check.
     Ready,
-    /// The kubelet has ended the pod for good.
+    /// The kubelet has ended the pod, and will not restart it.
     Finished,
     /// The pod has been deleted. The server may still run.
     Terminating,

@@ -17,7 +17,7 @@
 
 use crate::{
     admin::{ClusterView, Member},
-    observed::{HostPod, ObjectVersion, Observed, PodState, VolumeState},
+    observed::{HostPod, HostVolume, ObjectVersion, Observed, PodState, VolumeState},
     resource::Finalization,
     roster::{HostId, HostStage, Roster},
 };
@@ -60,7 +60,7 @@ pub enum Action {
 /// A question that the cluster must answer with yes just before an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// The cluster keeps serving without the host.
+    /// The cluster keeps serving without the host, and Kubernetes would accept its new pod.
     OkToStop(HostId),
     /// The other hosts suffice for the host's data.
     OkToRemove(HostId),
@@ -126,8 +126,9 @@ pub fn plan(observed: &Observed) -> Plan {
     if !observed.has_credentials && !may_generate {
         let remedy =
             if is_new { "create it" } else { "restore it, because the data cannot be read without it" };
-        let blocked =
-            Plan::blocked("SecretMissing", format!("The Secret {} is missing; {remedy}", desired.secret));
+        let message =
+            format!("The Secret {} is missing, or lacks one of its four keys; {remedy}", desired.secret);
+        let blocked = Plan::blocked("SecretMissing", message);
         return Plan { pods_needed: observed.pods.len(), ..blocked };
     }
     match &observed.roster {
@@ -181,7 +182,7 @@ impl Planner<'_> {
             self.run_host(*id, *stage, plan);
         }
         let Some(view) = self.view else {
-            let error = self.observed.cluster.as_ref().err().cloned().unwrap_or_default();
+            let error = self.observed.cluster.as_ref().err().map_or("", |error| &error.message);
             let reason = if self.roster.is_formed { "WaitingForQuorum" } else { "Creating" };
             return plan.wait(reason, format!("Waiting for the cluster: {error}"));
         };
@@ -330,6 +331,14 @@ impl Planner<'_> {
                 format!("Creating the volume claim of host {id}"),
             );
         }
+        let has_other_class = |volume: &&HostVolume| {
+            is_joining && volume.state == VolumeState::Unbound && volume.class != self.observed.desired.class
+        };
+        if let Some(volume) = self.observed.volumes.get(&id).filter(has_other_class) {
+            let message =
+                format!("Deleting the unbound volume claim of host {id}, which has another storage class");
+            plan.step(Action::DeleteVolume(id, volume.version.clone()), "DeletingVolume", message);
+        }
         // A removed host exits at once, and would refuse connections until Kubernetes notices.
         if stage == HostStage::Leaving && self.observed.pods.get(&id).is_some_and(|pod| pod.is_in_service) {
             plan.step(
@@ -370,12 +379,29 @@ impl Planner<'_> {
         let age_s = self.observed.now_s - pod.created_at_s;
         match () {
             () if pod.state == PodState::Finished => Some("has ended"),
-            () if pod.revision != self.observed.desired.revision => Some("is outdated"),
+            () if pod.revision != self.observed.desired.revision => {
+                // The kubelet may still restart the server that is known to work.
+                (is_joining || !self.is_revision_on_trial(id)).then_some("is outdated")
+            }
             () if is_running && is_joining && self.view.is_some() && age_s > TOKEN_AGE_MAX_S => {
                 Some("has failed to join")
             }
             () => None,
         }
+    }
+
+    /// Whether another member than `id` is getting the desired revision, and no pod has shown yet
+    /// that it works. Without a quorum no pod becomes ready, so it then suffices that one runs.
+    fn is_revision_on_trial(&self, id: HostId) -> bool {
+        let (pods, revision) = (&self.observed.pods, &self.observed.desired.revision);
+        let works = |pod: &HostPod| {
+            pod.revision == *revision
+                && (pod.state == PodState::Ready || pod.state == PodState::Running && self.view.is_none())
+        };
+        let is_updated = |other: HostId| {
+            pods.get(&other).is_none_or(|pod| pod.revision == *revision || pod.state == PodState::Terminating)
+        };
+        !pods.values().any(works) && self.staying_members().into_iter().any(|it| it != id && is_updated(it))
     }
 
     /// Deletes what remains of hosts that have been removed, or have never joined.

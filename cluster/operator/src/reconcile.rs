@@ -16,7 +16,8 @@ use k8s_openapi::{
 use kube::{
     Api, Client, Resource, ResourceExt,
     api::{
-        AttachParams, DeleteParams, EvictParams, ListParams, Patch, PatchParams, PostParams, Preconditions,
+        AttachParams, DeleteParams, EvictParams, ListParams, ObjectMeta, Patch, PatchParams, PostParams,
+        Preconditions,
     },
     runtime::{
         Controller, controller,
@@ -25,7 +26,7 @@ use kube::{
         watcher,
     },
 };
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use stria_base::Credentials;
 use stria_client::RequestError;
@@ -41,7 +42,7 @@ use crate::{
     plan::{Action, Check, Note, Plan, Step, plan},
     resource::StriaCluster,
     roster::{HostId, JoinToken, Roster},
-    status::report,
+    status::{NO_QUORUM, report},
 };
 
 /// The name of the operator in events, and as the manager of fields.
@@ -60,6 +61,8 @@ const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
 const HOSTS_ASKED_MAX: usize = 5;
 /// The most bytes that are read from a command in a pod.
 const OUTPUT_BYTES_MAX: u64 = 1 << 16;
+/// The keys of the Secret with the cluster secret.
+const CREDENTIAL_KEYS: [&str; 4] = ["cluster-secret", "root-access-key", "root-secret-key", "metrics-token"];
 /// The reasons of the steps whose events are warnings.
 const WARNINGS: [&str; 2] = ["VolumeLost", "VolumeKept"];
 
@@ -70,7 +73,9 @@ enum OperatorError {
     Kubernetes(#[from] kube::Error),
     #[error(transparent)]
     Admin(#[from] RequestError),
-    #[error("The {0} {1} belongs to something else; delete it, or give the cluster another name")]
+    #[error(
+        "The {0} {1} belongs to something else; give the cluster another name, or delete that if nothing uses it"
+    )]
     NameTaken(String, String),
     #[error("The Secret {0} is damaged ({1}); delete it, and the operator records the hosts again")]
     Roster(String, #[source] serde_json::Error),
@@ -107,6 +112,28 @@ impl<K> Kind for K where
 {
 }
 
+/// A cluster as the watch sees it. All else is skipped, because one resource that cannot be parsed
+/// would stop the watch of all.
+#[derive(Clone, Debug, Resource, Serialize, Deserialize)]
+#[resource(inherit = StriaCluster)]
+struct WatchedCluster {
+    #[serde(deserialize_with = "identity")]
+    metadata: ObjectMeta,
+}
+
+/// Parses the fields that identify an object. Its `managedFields` may be nested without limit.
+fn identity<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Identity {
+        name: Option<String>,
+        namespace: Option<String>,
+        resource_version: Option<String>,
+    }
+    let Identity { name, namespace, resource_version } = Identity::deserialize(deserializer)?;
+    Ok(ObjectMeta { name, namespace, resource_version, ..ObjectMeta::default() })
+}
+
 /// The connections that all reconciliations share.
 struct Connections {
     client: Client,
@@ -121,14 +148,14 @@ pub async fn run(namespace: Option<&str>) -> Result<(), kube::Error> {
     fn scoped<K: Kind>(client: &Client, namespace: Option<&str>) -> Api<K> {
         namespace.map_or_else(|| Api::all(client.clone()), |name| Api::namespaced(client.clone(), name))
     }
-    fn cluster_of(object: &impl Kind) -> Option<ObjectRef<StriaCluster>> {
+    fn cluster_of(object: &impl Kind) -> Option<ObjectRef<WatchedCluster>> {
         Some(ObjectRef::new(object.labels().get(CLUSTER_LABEL)?).within(&object.namespace()?))
     }
     let mut config = kube::Config::infer().await.map_err(kube::Error::InferConfig)?;
     // A repeated eviction would rest on an old answer of the cluster.
     config.default_retry = false;
     let client = Client::try_from(config)?;
-    let clusters = scoped::<StriaCluster>(&client, namespace);
+    let clusters = scoped::<WatchedCluster>(&client, namespace);
     clusters.list(&ListParams::default().limit(1)).await?;
     tracing::info!(namespace, version = env!("CARGO_PKG_VERSION"), "watching clusters");
     let labelled = watcher::Config::default().labels(CLUSTER_LABEL);
@@ -157,7 +184,7 @@ pub async fn run(namespace: Option<&str>) -> Result<(), kube::Error> {
 }
 
 async fn reconcile(
-    cached: &StriaCluster,
+    cached: &WatchedCluster,
     connections: &Connections,
 ) -> Result<controller::Action, OperatorError> {
     let clusters =
@@ -227,6 +254,8 @@ impl Reconciler<'_> {
             roster.transpose().map_err(|error| OperatorError::Roster(roster_name(self.cluster), error))?;
         self.roster_version = recorded.and_then(|secret| secret.metadata.resource_version);
         let secret = secrets.get_opt(&credentials_name(self.cluster)).await?;
+        let generates_secret = spec.existing_secret.is_none() && secret.is_none();
+        let secret = secret.filter(|it| CREDENTIAL_KEYS.iter().all(|key| !value_of(it, key).is_empty()));
         let own = ListParams::default().labels(&format!("{CLUSTER_LABEL}={}", self.cluster.name_any()));
         let volumes = self.api().list(&own).await?.iter().filter_map(HostVolume::of).collect();
         let mut pods = BTreeMap::new();
@@ -244,15 +273,20 @@ impl Reconciler<'_> {
             replace: spec.replace.clone(),
             revision,
             size: spec.storage.size.clone(),
+            class: spec.storage.storage_class_name.clone().unwrap_or_default(),
             finalization: spec.finalize_upgrade,
             secret: credentials_name(self.cluster),
-            generates_secret: spec.existing_secret.is_none(),
+            generates_secret,
         };
-        let (cluster, now_s) = (self.view().await, Timestamp::now().as_second());
+        let cluster = match secret {
+            None if !pods.is_empty() => Err(cannot_sign_in("the Secret is missing")),
+            _ => self.view().await,
+        };
+        let now_s = Timestamp::now().as_second();
         Ok(Observed { desired, roster, has_credentials: secret.is_some(), volumes, pods, cluster, now_s })
     }
 
-    async fn view(&mut self) -> Result<ClusterView, String> {
+    async fn view(&mut self) -> Result<ClusterView, Note> {
         let mut first_error = None;
         for at in 0..self.admins.len().min(HOSTS_ASKED_MAX) {
             match self.admins[at].1.view().await {
@@ -260,10 +294,21 @@ impl Reconciler<'_> {
                     self.admins.swap(0, at);
                     return Ok(view);
                 }
-                Err(error) => first_error = first_error.or(Some(error.to_string())),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        Err(first_error.unwrap_or_else(|| "no host is running".to_owned()))
+        let message = match first_error {
+            Some(RequestError::Refused { status: 401 | 403, .. }) => {
+                let remedy = "if you have changed them, delete the pod with the lowest id";
+                return Err(cannot_sign_in(&format!(
+                    "the hosts refuse the Secret's root credentials; {remedy}"
+                )));
+            }
+            // The server's hints are about disasters, and would also appear while pods start.
+            Some(error) => error.to_string().split("; hint:").next().unwrap_or_default().to_owned(),
+            None => "no host is running".to_owned(),
+        };
+        Err(Note { reason: NO_QUORUM, message })
     }
 
     /// Carries out the first step that succeeds. Returns the plan, with the failures in its notes,
@@ -343,6 +388,19 @@ impl Reconciler<'_> {
         admin.send(method, target).await.map(drop)
     }
 
+    /// Fails if Kubernetes would never accept `pod`. Other refusals, such as that of its name or of
+    /// a quota, end with its predecessor.
+    async fn validate(&self, pod: &Pod) -> Result<(), kube::Error> {
+        match self.api().create(&PostParams { dry_run: true, ..PostParams::default() }, pod).await {
+            Err(kube::Error::Api(status))
+                if status.code != 422 && !status.message.contains("PodSecurity") =>
+            {
+                Ok(())
+            }
+            outcome => outcome.map(drop),
+        }
+    }
+
     async fn take(
         &self,
         step: &Step,
@@ -350,7 +408,10 @@ impl Reconciler<'_> {
         observed: &Observed,
     ) -> Result<(), OperatorError> {
         match step.check {
-            Some(Check::OkToStop(id)) => self.ask("GET", &format!("/cluster/ok-to-stop?target={id}")).await?,
+            Some(Check::OkToStop(id)) => {
+                self.validate(&manifests.pod(id)).await?;
+                self.ask("GET", &format!("/cluster/ok-to-stop?target={id}")).await?
+            }
             Some(Check::OkToRemove(id)) => {
                 self.ask("GET", &format!("/cluster/plan/remove-node?node={id}")).await?
             }
@@ -451,6 +512,10 @@ impl Reconciler<'_> {
     }
 }
 
+fn cannot_sign_in(why: &str) -> Note {
+    Note { reason: "CannotSignIn", message: format!("the operator cannot sign in: {why}") }
+}
+
 fn value_of(secret: &Secret, key: &str) -> String {
     let bytes = secret.data.as_ref().and_then(|data| data.get(key));
     bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).unwrap_or_default()
@@ -481,5 +546,21 @@ fn contains(found: &Value, wanted: &Value) -> bool {
                 && found.iter().zip(wanted).all(|(found, wanted)| contains(found, wanted))
         }
         _ => found == wanted,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kube::core::WatchEvent;
+
+    use super::*;
+
+    #[test]
+    fn the_watch_accepts_a_resource_that_is_nested_too_deeply_to_parse() {
+        let deep = r#"{"a":"#.repeat(200) + "1" + &"}".repeat(200);
+        let metadata = format!(r#"{{"name":"deep","managedFields":[{{"fieldsV1":{deep}}}]}}"#);
+        let event = format!(r#"{{"type":"ADDED","object":{{"metadata":{metadata},"spec":{deep}}}}}"#);
+        let event: WatchEvent<WatchedCluster> = serde_json::from_str(&event).unwrap();
+        assert!(matches!(event, WatchEvent::Added(cluster) if cluster.name_any() == "deep"));
     }
 }

@@ -121,10 +121,10 @@ pub struct ClusterSpec {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct StorageSpec {
-    /// The size, such as 100Gi. It can be raised if the storage class allows expansion.
+    /// The size, such as 100Gi. A volume gets another size if its storage class allows the
+    /// expansion, or when its host is replaced.
     #[schemars(length(max = 32), extend("x-kubernetes-validations" = [
         { "rule": "isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))", "message": "must be a size such as 100Gi" },
-        { "rule": "!quantity(self).isLessThan(quantity(oldSelf))", "message": "volumes cannot shrink" },
     ]))]
     pub size: String,
     /// The storage class of new volumes. To move a host to another class, list it in `replace`.

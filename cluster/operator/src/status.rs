@@ -12,6 +12,8 @@ use crate::{
     resource::{ClusterReport, StriaCluster},
 };
 
+/// The reason if no host reports the cluster's state, although the operator could sign in.
+pub const NO_QUORUM: &str = "NoQuorum";
 /// The most notes that the message of a condition repeats.
 const NOTES_MAX: usize = 4;
 
@@ -27,7 +29,10 @@ pub fn report(cluster: &StriaCluster, observed: &Observed, plan: &Plan) -> Clust
     let generation = cluster.metadata.generation.unwrap_or_default();
     let [available, degraded, finalized] = match &observed.cluster {
         Ok(view) => [availability(view), degradation(view), finalization(view)],
-        Err(error) => [Some(false), None, None].map(|value| finding(value, "NoQuorum", error)),
+        Err(error) => {
+            let available = (error.reason == NO_QUORUM).then_some(false);
+            [available, None, None].map(|value| (value, error.clone()))
+        }
     };
     let progressing = progress(plan);
     let ready = match () {

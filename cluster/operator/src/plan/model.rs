@@ -7,15 +7,16 @@ use std::collections::BTreeMap;
 
 use fastrand::Rng;
 
-use super::{Action, Check, Plan, Step, plan};
+use super::{Action, Check, Note, Plan, Step, plan};
 use crate::{
     admin::{ClusterStatus, ClusterView, DriveStatus, Member, UpgradeStatus},
     observed::{Desired, HostPod, HostVolume, ObjectVersion, Observed, PodState, VolumeState},
     resource::Finalization,
     roster::{HostId, HostStage, JoinToken, Roster},
+    status::NO_QUORUM,
 };
 
-/// The revision whose pods never start.
+/// The revision whose pods never start, and the storage class whose claims are never bound.
 pub const BROKEN: &str = "broken";
 
 /// A host as the cluster knows it.
@@ -52,6 +53,7 @@ impl World {
             replace: Vec::new(),
             revision: "first".to_owned(),
             size: "1Gi".to_owned(),
+            class: String::new(),
             finalization: Finalization::AfterOneDay,
             secret: "stria".to_owned(),
             generates_secret: true,
@@ -112,7 +114,7 @@ impl World {
         !self.hosts.is_empty() && self.members().all(|(id, _)| is_intact(id))
     }
 
-    fn view(&self) -> Result<ClusterView, String> {
+    fn view(&self) -> Result<ClusterView, Note> {
         let member = |(id, host): (&HostId, &ModelHost)| Member {
             drive_id: *id,
             state: host.state.to_owned(),
@@ -128,7 +130,11 @@ impl World {
             status: ClusterStatus { drives: self.members().map(drive).collect(), ..ClusterStatus::default() },
             upgrade: self.upgrade.clone(),
         };
-        if self.has_quorum() { Ok(view) } else { Err("no quorum".to_owned()) }
+        if self.has_quorum() {
+            Ok(view)
+        } else {
+            Err(Note { reason: NO_QUORUM, message: "no quorum".to_owned() })
+        }
     }
 
     pub fn observe(&self) -> Observed {
@@ -183,8 +189,8 @@ impl World {
                 self.record(seen.roster.as_ref().unwrap().with(|it| it.token = Some(token)), version);
             }
             Action::CreateVolume(id) => {
-                let volume =
-                    HostVolume { version: new, state: VolumeState::Unbound, size: seen.desired.size.clone() };
+                let Desired { size, class, .. } = seen.desired.clone();
+                let volume = HostVolume { version: new, state: VolumeState::Unbound, size, class };
                 self.volumes.entry(id).or_insert(volume);
             }
             Action::ExpandVolume(id) => {
@@ -251,7 +257,9 @@ impl World {
         match pod.state {
             PodState::Terminating => _ = self.pods.remove(&id),
             PodState::Waiting if volume == Some(VolumeState::Unbound) => {
-                self.set_volume(id, VolumeState::Bound)
+                if self.volumes[&id].class != BROKEN {
+                    self.set_volume(id, VolumeState::Bound);
+                }
             }
             PodState::Waiting
                 if volume == Some(VolumeState::Bound) && stage.is_some() && pod.revision != BROKEN =>

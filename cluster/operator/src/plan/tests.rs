@@ -77,6 +77,30 @@ fn a_broken_release_stops_one_host_and_can_be_rolled_back() {
 }
 
 #[test]
+fn a_host_that_crashes_during_a_broken_rollout_keeps_its_pod() {
+    let mut world = running(3);
+    world.desired.revision = BROKEN.to_owned();
+    world.settle();
+    world.set_pod(1, PodState::Waiting);
+    assert_eq!(world.settle(), []);
+    assert!(conditions(&world).contains("Available=True"));
+}
+
+#[test]
+fn a_corrected_storage_class_replaces_only_unbound_claims() {
+    let mut world = World::new(3);
+    for (hosts, class) in [(3, "first"), (4, "second")] {
+        (world.desired.hosts, world.desired.class) = (hosts, BROKEN.to_owned());
+        world.settle();
+        world.desired.class = class.to_owned();
+        world.settle();
+        assert!(conditions(&world).starts_with("Ready=True"), "{}", conditions(&world));
+    }
+    let classes = Vec::from_iter(world.volumes.values().map(|volume| volume.class.as_str()));
+    assert_eq!(classes, ["first", "first", "first", "second"]);
+}
+
+#[test]
 fn hosts_leave_one_at_a_time_and_their_ids_are_not_reused() {
     let mut world = running(5);
     world.desired.hosts = 3;
