@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 
 serve='cargo run --release -- serve'
 tests='cargo test'
-nobody=65534
+user_id=65534
 # The longest time for one command, in seconds.
 limit=14400
 
@@ -33,8 +33,8 @@ done
 
 as_user=(env -i "HOME=$home" "PATH=$home/toolchain/bin:/usr/local/bin:/usr/bin:/bin" CARGO_NET_OFFLINE=true)
 if [ "$(id -u)" = 0 ]; then
-    chown -R "$nobody:$nobody" "$home"
-    as_user=(setpriv "--reuid=$nobody" "--regid=$nobody" --clear-groups "${as_user[@]}")
+    chown -R "$user_id:$user_id" "$home"
+    as_user=(setpriv "--reuid=$user_id" "--regid=$user_id" --clear-groups "${as_user[@]}")
 fi
 cd "$home/stria"
 

@@ -88,7 +88,7 @@ pub enum VolumeState {
     Bound,
     /// Its volume no longer exists.
     Lost,
-    /// Somebody has deleted it. It remains for as long as a pod uses it.
+    /// It has been deleted. It remains for as long as a pod uses it.
     Deleted,
 }
 

@@ -57,7 +57,7 @@ pub enum Action {
     FinalizeUpgrade,
 }
 
-/// A question that the cluster must answer with yes just before an action.
+/// A check that the cluster must pass just before an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
     /// The cluster keeps serving without the host, and Kubernetes would accept its new pod.
@@ -71,14 +71,14 @@ pub enum Check {
 pub struct Note {
     /// One word in upper camel case.
     pub reason: &'static str,
-    /// A sentence for people.
+    /// A human-readable sentence.
     pub message: String,
 }
 
 /// An action, with its precondition and its description.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// The question to ask first.
+    /// The check that precedes it.
     pub check: Option<Check>,
     /// The request.
     pub action: Action,
@@ -244,7 +244,7 @@ impl Planner<'_> {
             _ if self.roster.emptied.contains(&id) => Some("its volume no longer has its data"),
             _ if self.observed.desired.replace.contains(&id) => Some("it is listed in spec.replace"),
             _ if self.member(id).is_some_and(|it| it.is_leaving() || it.is_removed()) => {
-                Some("somebody has requested its removal")
+                Some("its removal has been requested")
             }
             _ => None,
         }
@@ -286,12 +286,12 @@ impl Planner<'_> {
         let change = |reason, message: String, change: &dyn Fn(&mut Roster)| {
             Some((roster.with(change), Note { reason, message }))
         };
-        let is_news = |member: &&Member| match roster.hosts.get(&member.drive_id) {
+        let is_unrecorded = |member: &&Member| match roster.hosts.get(&member.drive_id) {
             Some(stage) => *stage == HostStage::Joining,
             None => !member.is_removed(),
         };
         // The first hosts have no token, so they must become members as the cluster becomes formed.
-        let joined = Vec::from_iter(view.members.iter().filter(is_news).map(|member| member.drive_id));
+        let joined = Vec::from_iter(view.members.iter().filter(is_unrecorded).map(|member| member.drive_id));
         if let Some(highest) = joined.iter().max() {
             return change("HostsJoined", format!("The cluster has admitted {}", names(&joined)), &|it| {
                 it.is_formed = true;
@@ -426,7 +426,8 @@ impl Planner<'_> {
                 (None, _) => plan.step(forget, "HostRemoved", format!("Host {id} has been removed")),
                 // A disaster recovery also removes hosts, and does not move their data first.
                 (Some(_), _) if *stage != HostStage::Leaving => {
-                    let message = format!("Somebody has removed host {id}; its volume claim is kept");
+                    let message =
+                        format!("Host {id} was removed without the operator; its volume claim is kept");
                     plan.step(forget, "VolumeKept", message);
                 }
                 (Some(_), Some(why)) => {

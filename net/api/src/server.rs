@@ -77,8 +77,8 @@ pub struct HealthDetails {
     pub declarations_failed: usize,
     /// The ids of root keys that were in use, and that the key file lacks.
     pub root_keys_missing: Vec<String>,
-    /// The time until the certificate in `--node-tls-cert` expires, if it is in the last tenth of its
-    /// lifetime; 0 once it has expired.
+    /// The time until the certificate in `--node-tls-cert` expires, if it is in the last tenth of
+    /// its lifetime; 0 once it has expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_certificate_seconds_left: Option<u64>,
     /// Whether the files of that certificate have changed, but are invalid.

@@ -85,7 +85,7 @@ fn a_hung_log_file_delays_no_request() {
     assert!(Command::new("mkfifo").arg(&log).status().unwrap().success());
     let pipe = OpenOptions::new().read(true).write(true).open(&log).unwrap();
     let server = Server::start_with(&folder.path().join("data"), &[&file_flag(&log), FAILURES]);
-    // These events exceed the 64 KiB of the pipe, which nobody reads yet.
+    // These events exceed the 64 KiB of the pipe, which is not read yet.
     (0..700).for_each(|_| drop(fail(&server)));
     let last = fail(&server);
     let lines = BufReader::new(pipe).lines().map(Result::unwrap).take_while(|line| !line.contains(&last));

@@ -288,10 +288,10 @@ impl World {
         }
         let serves = self.runs(id) && self.has_data(id);
         let is_ready = self.pods.get(&id).is_some_and(|pod| pod.state == PodState::Ready);
-        let heirs = self
+        let targets = self
             .members()
             .filter(|(id, host)| host.state == "active" && self.runs(*id) && self.has_data(*id));
-        let can_evacuate = heirs.count() >= 3;
+        let can_evacuate = targets.count() >= 3;
         let host = self.hosts.get_mut(&id).unwrap();
         match () {
             () if host.is_up != serves => (host.is_up, host.is_in_sync) = (serves, false),
@@ -417,11 +417,11 @@ pub fn run_randomly(seed: u64) -> World {
     let random = &mut Rng::with_seed(seed);
     let mut world = World::new(random.usize(3..=5));
     let mut operators = [(); 3].map(|()| ModelOperator::start(&world));
-    let (mut paused_until, calm) = ([0; 3], random.u32(50..600));
+    let (mut paused_until, disturbance_period) = ([0; 3], random.u32(50..600));
     for time in 0..4_000 {
         let (at, id) = (random.usize(..3), random.choice(world.ids()).unwrap_or(1));
         match random.u8(..100) {
-            _ if random.u32(..calm) == 0 => world.disturb(random),
+            _ if random.u32(..disturbance_period) == 0 => world.disturb(random),
             0 => operators[at] = ModelOperator::start(&world),
             1 => paused_until[at] = time + random.u32(..400),
             2..60 if paused_until[at] <= time => operators[at].send_next_request(&mut world, random),

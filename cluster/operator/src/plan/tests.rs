@@ -187,7 +187,7 @@ fn a_lost_roster_is_rebuilt_from_the_volumes_and_the_cluster() {
 }
 
 #[test]
-fn the_volume_of_a_host_that_somebody_else_has_removed_is_kept() {
+fn the_volume_of_a_host_that_was_removed_by_hand_is_kept() {
     let mut world = running(4);
     world.hosts.get_mut(&2).unwrap().state = "removed";
     world.settle();

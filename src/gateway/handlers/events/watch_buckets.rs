@@ -2,7 +2,7 @@
 //! and deletions of buckets from now on.
 //!
 //! The events are the differences between the metadata snapshots of the serving core. They thus
-//! cover every host and every way to create a bucket, and cost nothing while nobody watches. The
+//! cover every host and every way to create a bucket, and cost nothing without a watcher. The
 //! stream ends if a bucket may have come and gone between two snapshots, so a client that stays
 //! connected has seen everything.
 

@@ -59,7 +59,7 @@ fn expire(subject: &Subject, conflicts_before_ms: u64, tombstones_before_ms: u64
         let call = ExpireSiteRows { bucket, pg: PG, cursor, conflicts_before_ms, tombstones_before_ms };
         subject.call(call).expect("no faults")
     };
-    std::iter::successors(Some(Box::default()), |cursor: &Box<[u8]>| page(cursor)).count()
+    std::iter::successors(Some(Box::<[u8]>::default()), |cursor| page(cursor)).count()
 }
 
 #[test]
