@@ -6,7 +6,7 @@
 #
 # `cargo xtask package image` builds only the last stage, from a binary of this machine.
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /stria
 COPY . .
 ARG STRIA_COMMIT

@@ -1,8 +1,6 @@
 //! Measures the checksums of S3, the checksum of stored blocks, and MD5 and SHA-256 by the number
 //! of streams hashed together. Run it with `cargo bench --workspace --bench checksums`.
 
-#![expect(missing_docs, reason = "`criterion_group!` generates a public function")]
-
 use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};

@@ -1,8 +1,6 @@
 //! Measures the Merkle tree of a ledger: appends, proofs from tiles in memory, and their
 //! verification. Run it with `cargo bench --workspace --bench merkle`.
 
-#![expect(missing_docs, reason = "`criterion_group!` generates a public function")]
-
 use std::{hint::black_box, ops::Range};
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};

@@ -3,8 +3,6 @@
 //! The receivers poll, so the results show the cost of the ring and of moving cache lines between
 //! cores, without wake-ups. The round trip needs two idle CPUs.
 
-#![expect(missing_docs, reason = "`criterion_group!` generates a public function")]
-
 use std::{hint::black_box, thread};
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};

@@ -1,8 +1,6 @@
 //! Measures the choice of twelve holders for one body, by the number of hosts and of drives in
 //! each. Run it with `cargo bench --workspace --bench placement`.
 
-#![expect(missing_docs, reason = "`criterion_group!` generates a public function")]
-
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use stria_base::DataId;
 use stria_placement::{ClusterMap, Drive, DriveId, Location, Topology, coded_body_id};

@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: 90
     # The tests install Debian packages, and use io_uring, loop devices, FUSE and network namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --ulimit memlock=-1 --volume /dev:/dev
     steps:
       - uses: actions/checkout@v4
@@ -48,7 +48,7 @@ jobs:
   operator:
     runs-on: ubuntu-latest
     timeout-minutes: 30
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:
@@ -60,7 +60,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --ulimit memlock=-1 --volume /dev:/dev
     steps:
       - uses: actions/checkout@v4
@@ -85,7 +85,7 @@ jobs:
         target/nightly/results
         target/nightly/target/benchmark-baseline
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --ulimit memlock=-1 --volume /dev:/dev
     steps:
       - uses: actions/checkout@v4
@@ -94,12 +94,23 @@ jobs:
       - uses: ./.github/actions/prerequisites
       - uses: actions/setup-go@v5
         with:
-          go-version: stable
+          go-version: "1.27"
           cache: false
+      - uses: actions/setup-java@v4
+        with:
+          distribution: temurin
+          java-version: 25
+      - name: Install Maven
+        env:
+          VERSION: 3.10.3
+        run: |
+          curl -fsSL "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/apache-maven-$VERSION-bin.tar.gz" |
+            tar -xzC /opt
+          echo "/opt/apache-maven-$VERSION/bin" >>"$GITHUB_PATH"
       - name: Install the prerequisites of the nightly tier
         run: >-
-          apt-get install -y --no-install-recommends busybox-static cpio default-jdk-headless docker.io
-          libisal-dev linux-image-6.12-amd64 maven nginx qemu-system-x86
+          apt-get install -y --no-install-recommends busybox-static cpio docker.io
+          libisal-dev linux-image-6.12-amd64 nginx qemu-system-x86
       - run: rustup target add aarch64-unknown-linux-gnu
       - uses: actions/cache/restore@v4
         with:

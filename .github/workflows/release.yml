@@ -27,7 +27,7 @@ jobs:
         with:
           init-shell: none
       - uses: azure/setup-helm@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: cargo xtask package all
       - run: cargo xtask package operator
       - name: Run the conformance cases against the packaged binary

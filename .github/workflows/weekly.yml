@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --ulimit memlock=-1 --volume /dev:/dev
     steps:
       - uses: actions/checkout@v4
@@ -32,7 +32,7 @@ jobs:
   fuzz:
     runs-on: ubuntu-latest
     timeout-minutes: 300
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:

@@ -33,7 +33,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("the types have no unsized maps")
+    postcard::to_vec(value).expect("the types have no unsized maps")
 }
 
 /// Names a pack by the start time of the backup that wrote it.

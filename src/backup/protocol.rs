@@ -72,7 +72,7 @@ impl Message {
     /// # Panics
     /// Never: every message can be encoded.
     pub fn append_to(&self, out: &mut Vec<u8>) {
-        append(out, KIND_MESSAGE, &postcard::to_stdvec(self).expect("messages have no unsized maps"));
+        append(out, KIND_MESSAGE, &postcard::to_vec(self).expect("messages have no unsized maps"));
     }
 }
 

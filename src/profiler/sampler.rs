@@ -74,7 +74,7 @@ impl Sampler {
         let buffer = |thread: &Thread| {
             let addresses = Vec::with_capacity(samples_max * DEPTH_MAX);
             let samples = ThreadSamples { addresses, samples: Vec::with_capacity(samples_max) };
-            (thread.id, Mutex::new((UnwindCache::new_in(), samples)))
+            (thread.id, Mutex::new((UnwindCache::default(), samples)))
         };
         let session = Session { walker, buffers: threads.iter().map(buffer).collect() };
         match &mut *SESSION.write().expect(POISONED) {

@@ -5,9 +5,7 @@
 
 use std::ops::Range;
 
-use framehop::{
-    CacheNative, Module, MustNotAllocateDuringUnwind, UnwindRegsNative, Unwinder, UnwinderNative,
-};
+use framehop::{CacheNative, Module, MustNotAllocateDuringUnwind, UnwindRegsNative, UnwinderNative};
 
 use crate::images::Mapping;
 
@@ -19,7 +17,7 @@ pub(crate) type UnwindCache = CacheNative<MustNotAllocateDuringUnwind>;
 
 /// The unwind tables and the possible locations of stacks, as of the start of a profile.
 pub(crate) struct StackWalker {
-    unwinder: UnwinderNative<Vec<u8>, MustNotAllocateDuringUnwind>,
+    unwinder: UnwinderNative<Vec<u8>>,
     /// The writable mappings, ordered by address.
     writable: Vec<Range<u64>>,
 }

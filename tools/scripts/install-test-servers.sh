@@ -33,4 +33,4 @@ provide mc from_conda minio-client
 provide mdbook from_conda mdbook=0.5.2
 provide lychee from_conda lychee=0.23.0
 provide vault from_conda vault=2.0.1
-provide moto_server from_pypi moto==5.2.1 flask flask-cors
+provide moto_server from_pypi moto==5.2.7 flask flask-cors

@@ -47,7 +47,7 @@ impl DataDir {
             None if last.is_some() => Zeroizing::default(),
             None => {
                 let Some(first) = first else { return Err(DataDirError::KeysMissing { path }) };
-                let text = Zeroizing::new(format!("{}\n", &*first));
+                let text = Zeroizing::new(format!("{}\n", *first));
                 self.replace("encryption.keys", text.as_bytes())?;
                 text
             }

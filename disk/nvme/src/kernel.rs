@@ -28,7 +28,7 @@ pub(crate) fn encode(command: Command, data: *mut u8, bytes: u32) -> [u8; 80] {
     encoded[4..8].copy_from_slice(&command.nsid.to_ne_bytes());
     encoded[24..32].copy_from_slice(&(data.expose_provenance() as u64).to_ne_bytes());
     encoded[36..40].copy_from_slice(&bytes.to_ne_bytes());
-    for (field, dword) in encoded[40..].chunks_exact_mut(4).zip(command.dwords) {
+    for (field, dword) in encoded[40..].as_chunks_mut::<4>().0.iter_mut().zip(command.dwords) {
         field.copy_from_slice(&dword.to_ne_bytes());
     }
     encoded

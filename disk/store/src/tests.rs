@@ -104,7 +104,7 @@ fn header(text: &mut String) {
             is_repaired: false,
             found_ms: 9,
         };
-        let bytes = postcard::to_extend(&finding, Vec::new()).expect("a finding has no map");
+        let bytes = postcard::to_vec(&finding).expect("a finding has no map");
         line(text, &format!("finding-{kind:?}"), &bytes);
     }
 }

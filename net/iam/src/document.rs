@@ -66,8 +66,11 @@ pub(crate) fn shape(message: &str) -> PolicyError {
 #[must_use]
 pub fn statement_ranges(text: &str) -> Vec<Range<usize>> {
     let fields = value_at(text, 0).map(|document| values_in(text, &document)).unwrap_or_default();
-    let statement =
-        fields.chunks_exact(2).find(|field| text[field[0].clone()].eq_ignore_ascii_case("\"Statement\""));
+    let statement = fields
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .find(|field| text[field[0].clone()].eq_ignore_ascii_case("\"Statement\""));
     match statement.map(|field| &field[1]) {
         Some(list) if text[list.start..].starts_with('[') => values_in(text, list),
         Some(one) => vec![one.clone()],

@@ -14,12 +14,12 @@ pub fn hash64(key: u64, bytes: &[u8]) -> u64 {
         k0 ^ 0x6c79_6765_6e65_7261,
         k1 ^ 0x7465_6462_7974_6573,
     ];
-    let mut words = bytes.chunks_exact(8);
-    for word in &mut words {
-        absorb(&mut v, u64::from_le_bytes(word.try_into().expect("chunks_exact(8) yields 8 bytes")));
+    let (words, remainder) = bytes.as_chunks();
+    for word in words {
+        absorb(&mut v, u64::from_le_bytes(*word));
     }
     // Copying these bytes into an array would call `memcpy`, and stall the load that follows.
-    let last = words.remainder().iter().rfold(0_u64, |word, byte| (word << 8) | u64::from(*byte));
+    let last = remainder.iter().rfold(0_u64, |word, byte| (word << 8) | u64::from(*byte));
     absorb(&mut v, last | (u64::from(bytes.len() as u8) << 56));
     v[2] ^= 0xff;
     for _ in 0..3 {

@@ -145,7 +145,9 @@ const VALUE_FORMAT: u8 = 1;
 /// Encodes the value of an outbox, tombstone or conflict row, or the replication state of a
 /// version: a format byte, then postcard.
 pub(crate) fn encode_value(value: &impl Serialize) -> Box<[u8]> {
-    postcard::to_extend(value, vec![VALUE_FORMAT]).expect("the types have no unsized maps").into()
+    let mut bytes = vec![VALUE_FORMAT];
+    postcard::to_extend(value, &mut bytes).expect("the types have no unsized maps");
+    bytes.into()
 }
 
 /// Decodes the output of [`encode_value`]; `None` if it is invalid or of another format.

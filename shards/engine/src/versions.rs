@@ -313,7 +313,7 @@ impl<E: Env> Engine<E> {
             condition.evaluate(None)?;
             return Ok(Some(Deleted { existed: false, version: None, is_delete_marker: false }));
         };
-        condition.check_delete(Some(&meta).filter(|_| !meta.is_delete_marker), meta.is_delete_marker)?;
+        condition.check_delete((!meta.is_delete_marker).then_some(&meta), meta.is_delete_marker)?;
         self.check_lock(&meta, bypass)?;
         let mut changes = vec![Change::Delete { key }];
         let was_current = match current {
@@ -343,7 +343,7 @@ impl<E: Env> Engine<E> {
         let current_key = keys::object(locator.bucket, &locator.key);
         // An object from before versioning has no place among the version rows.
         let is_plain = changes.iter().any(|change| *change.key() == *current_key);
-        let next = match self.version_below(locator, Some(gone).filter(|_| !is_plain)).await? {
+        let next = match self.version_below(locator, (!is_plain).then_some(gone)).await? {
             Some(id) => self.version_meta(locator, id).await?,
             None => None,
         };

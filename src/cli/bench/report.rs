@@ -53,7 +53,8 @@ pub(super) fn run(args: &ReportArgs) -> Result<u8, String> {
     let texts = comparisons.iter().map(|(heading, it)| format!("\n{heading}\n{}", it.text().trim_end()));
     let changes = comparisons.iter().map(|(heading, it)| json!({"title": heading, "changes": it}));
     let json = json!({"results": overview.medians(), "comparisons": Vec::from_iter(changes)});
-    args.format.print(Report::lines(texts.collect(), json));
+    // The status follows from the results, below.
+    let _ = args.format.print(Report::lines(texts.collect(), json));
     if has_errors {
         eprintln!("error: some runs had failed operations; see `errors` in their results");
         return Ok(EXIT_ERRORS);

@@ -161,7 +161,7 @@ impl CoreState {
     pub(super) fn report_outbox(&self) -> OutboxReport {
         let (shards, now_ms, mut report) = (self.open_shards(), self.now_ms(), OutboxReport::default());
         let labels = |kind: QueueKind, bucket: &str, destination: &Destination| {
-            let kind = Some(kind.name()).filter(|_| kind != QueueKind::Verification)?;
+            let kind = (kind != QueueKind::Verification).then_some(kind.name())?;
             Some(QueueLabels { kind, bucket: bucket.to_owned(), remote: self.destination_name(destination)? })
         };
         let queues = shards.iter().flat_map(|shard| {
@@ -195,7 +195,7 @@ impl CoreState {
             }
             let snapshot = self.snapshot.borrow();
             let missing = self.shared.services.missing_segments.load(std::sync::atomic::Ordering::Relaxed);
-            report.missing_segments = Some(missing).filter(|_| !snapshot.services.tiers.is_empty());
+            report.missing_segments = (!snapshot.services.tiers.is_empty()).then_some(missing);
             report.remotes.extend(snapshot.rules_without_remote().map(|(_, name)| (name.to_owned(), false)));
         }
         for (name, status) in self.peer_statuses() {

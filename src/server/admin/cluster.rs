@@ -298,7 +298,7 @@ mod tests {
             let path = format!("/cluster/{route}");
             let (route, parameters) = api::find(api::Port::Admin, "GET", &path).ok()?;
             let (code, _, body) = status_page(status, route.endpoint, parameters.optional("node"));
-            Some((code.as_u16(), body)).filter(|_| code != StatusCode::NOT_FOUND)
+            (code != StatusCode::NOT_FOUND).then_some((code.as_u16(), body))
         };
         assert!(
             get(&status, "leader").is_some_and(|(code, body)| code == 200 && body.contains("\"drive_id\":2"))

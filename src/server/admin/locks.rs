@@ -150,7 +150,7 @@ async fn execute(
         }
     };
     match (request.method, name, ticket) {
-        (Method::Get | Method::Head, "", None) => target.list(Some(account).filter(|_| !is_operator)),
+        (Method::Get | Method::Head, "", None) => target.list((!is_operator).then_some(account)),
         (Method::Get | Method::Head, _, None) => {
             let locks = cluster.state().locks.clone();
             match locks.get(&target.name) {

@@ -193,7 +193,7 @@ impl Job for LifecycleJob {
         let ranges = || passes.values().flat_map(|last| last.valid_ms.values());
         let from_ms = ranges().map(|valid_ms| valid_ms.start).max().unwrap_or(0);
         let to_ms = ranges().map(|valid_ms| valid_ms.end).min().unwrap_or(u64::MAX);
-        let served = Some(served).filter(|_| !passes.is_empty());
+        let served = (!passes.is_empty()).then_some(served);
         (self.last_passes, self.idle) =
             (passes, Some(IdleState { snapshot: snapshot.into(), valid_ms: from_ms..to_ms, served }));
         self.failure.take().map_or(Ok(()), |failure| Err(failure.into()))

@@ -89,7 +89,7 @@ impl<'a> ObjectWriter<'a> {
         let mark = ObjectMeta::of_replica_upload(&meta);
         let upload = self.create_upload(&mark).await?;
         let stored = self.finish_upload(&upload, meta, feed, next_part).await;
-        self.abort_uploads(&mark, Some(upload).filter(|_| !matches!(stored, Ok(Ok(()))))).await;
+        self.abort_uploads(&mark, (!matches!(stored, Ok(Ok(())))).then_some(upload)).await;
         stored
     }
 

@@ -113,7 +113,7 @@ async fn poll_peer(state: &CoreState, site: SiteName, detector: &RefCell<DeadSit
     while !state.stopping.get() && state.peer_statuses().iter().any(|(name, _)| *name == site) {
         let polling = async {
             // The first poll has no position, so it returns at once and the site shows as up.
-            let (sent_ns, position) = (state.env.mono_ns(), Some(link.position()).filter(|_| !is_first));
+            let (sent_ns, position) = (state.env.mono_ns(), (!is_first).then_some(link.position()));
             let response = link.call::<PollSite>(site, &position).await?;
             let rtt_us = ((state.env.mono_ns() - sent_ns) / 1000).saturating_sub(response.held_us);
             let clock_offset_ms = (response.time_ms + rtt_us / 2000) as i64 - state.site_clock_ms() as i64;

@@ -17,9 +17,10 @@ use std::{
 };
 
 use fuser::{
-    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, WriteFlags,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, LockOwner, Mode, MountOption, OpenFlags, Owner, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext,
+    SetAttr, WriteFlags,
 };
 use stria_bench::Random;
 
@@ -301,21 +302,12 @@ impl Filesystem for FaultFs {
         &self,
         _: &Request,
         inode: INodeNo,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<fuser::TimeOrNow>,
-        _: Option<fuser::TimeOrNow>,
-        _: Option<std::time::SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _: Option<std::time::SystemTime>,
-        _: Option<std::time::SystemTime>,
-        _: Option<std::time::SystemTime>,
-        _: Option<fuser::BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
-        let sized = match (size, self.file(inode)) {
+        let sized = match (changes.size, self.file(inode)) {
             (Some(size), Some((_, file))) => file.set_len(size),
             _ => Ok(()),
         };
@@ -325,7 +317,19 @@ impl Filesystem for FaultFs {
         }
     }
 
-    fn create(&self, _: &Request, _: INodeNo, name: &OsStr, _: u32, _: u32, _: i32, reply: ReplyCreate) {
+    fn create(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        name: &OsStr,
+        _: Mode,
+        _: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyCreate,
+    ) {
         let made = self.open_by_name(name, true).and_then(|inode| self.attributes(INodeNo(inode)));
         match made {
             Ok(attributes) => {
@@ -335,7 +339,7 @@ impl Filesystem for FaultFs {
         }
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
@@ -424,14 +428,14 @@ impl Filesystem for FaultFs {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let Some((nth, file)) = self.file(inode) else { return reply.error(Errno::EISDIR) };
         if let Some(Fault::Error(number)) = self.inject(nth, On::Grow, 0, u64::MAX) {
             return reply.error(io::Error::from_raw_os_error(number).into());
         }
-        if mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
+        if mode.intersects(FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_ZERO_RANGE) {
             let mut state = locked(&self.state);
             let number = number_of(&state.files[nth].0).unwrap_or_default();
             *state.punched_bytes.entry(number).or_default() += length;

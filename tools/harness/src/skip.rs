@@ -37,7 +37,6 @@ pub fn inherit(status: ExitStatus) -> bool {
 }
 
 /// Returns the exit status of this process, which would be `code` if it had skipped nothing.
-#[must_use]
 pub fn exit_code(code: ExitCode) -> ExitCode {
     if code == ExitCode::SUCCESS && HAS_SKIPPED.load(Relaxed) { EXIT_SKIPPED.into() } else { code }
 }

@@ -558,8 +558,8 @@ impl Model {
         self.check_leases(state)?;
         let known = self.world(state).seen;
         let mut seen = known;
-        for at in 0..self.bounds.drives {
-            let View { acknowledged: Some(committed), lacks_rows, .. } = self.view(state.drives[at]) else {
+        for (at, drive) in state.drives[..self.bounds.drives].iter().enumerate() {
+            let View { acknowledged: Some(committed), lacks_rows, .. } = self.view(*drive) else {
                 continue;
             };
             if lacks_rows {

@@ -350,7 +350,7 @@ impl<E: Env> Store<E> {
             let is_unchanged = pg.changed.as_ref().map_or(pg.seq == 0 && !needs_repair, Changed::is_empty);
             if is_unchanged && !draft.merges.contains_key(&id) {
                 entry.version = pg.version;
-                draft.entries.extend(Some(entry).filter(|_| is_kept));
+                draft.entries.extend(is_kept.then_some(entry));
                 return Ok(());
             }
             let all = pg.changed.is_none();

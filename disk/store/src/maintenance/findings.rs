@@ -44,7 +44,7 @@ impl<E: Env> Store<E> {
         }
         let mut bytes = vec![0; HEAD_BYTES];
         for finding in &findings {
-            let encoded = postcard::to_extend(finding, Vec::new()).expect("a finding has no map");
+            let encoded = postcard::to_vec(finding).expect("a finding has no map");
             if bytes.len() + encoded.len() <= BYTES_MAX {
                 bytes.extend(encoded);
             }

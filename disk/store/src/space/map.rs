@@ -175,7 +175,7 @@ impl DeviceMap {
         for segment in &self.segments {
             let (kind, end, generation): (u32, u32, u64) = match segment {
                 Segment::Free => (0, 0, 0),
-                Segment::Log { generation, end } => (1, end.map_or(u32::MAX, |end| end), *generation),
+                Segment::Log { generation, end } => (1, end.unwrap_or(u32::MAX), *generation),
                 Segment::Extents => (2, 0, 0),
                 Segment::Released => (3, 0, 0),
             };

@@ -304,7 +304,7 @@ impl<E: Env> Store<E> {
             let before = std::mem::replace(&mut state.watermark, watermark);
             (committed, incomplete_since, released_extents, before)
         };
-        let incomplete_since = Some(incomplete_since).filter(|_| reached.is_none());
+        let incomplete_since = reached.is_none().then_some(incomplete_since);
         let marked = self.mark(pg, reached.unwrap_or(committed), incomplete_since);
         if let Some(reached) = reached {
             let mut state = self.pg(pg).borrow_mut();

@@ -130,7 +130,7 @@ mod tests {
             let stripe = [data.clone(), encode(&codec, &data, m.into())].concat();
             for pattern in (1_u32..1 << (k + m)).filter(|pattern| pattern.count_ones() <= m.into()) {
                 let lost: Vec<usize> = (0..stripe.len()).filter(|index| pattern >> index & 1 == 1).collect();
-                let cell = |index: usize| Some(&stripe[index][..]).filter(|_| !lost.contains(&index));
+                let cell = |index: usize| (!lost.contains(&index)).then_some(&stripe[index][..]);
                 let cells: Vec<Option<&[u8]>> = (0..stripe.len()).map(cell).collect();
                 let expected: Vec<_> = lost.iter().map(|index| stripe[*index].clone()).collect();
                 assert_eq!(codec.decode(&cells, &lost), expected, "{k}+{m} without {lost:?}");

@@ -30,7 +30,7 @@ fn reference_consistency(old: u64, tree: Range<u64>, is_known: bool) -> Vec<Rang
     let half = (tree.end - tree.start).next_power_of_two() / 2;
     let (left, right) = (tree.start..tree.start + half, tree.start + half..tree.end);
     let (mut proof, last) = match old {
-        _ if old == tree.end - tree.start => (Vec::new(), Some(tree).filter(|_| !is_known)),
+        _ if old == tree.end - tree.start => (Vec::new(), (!is_known).then_some(tree)),
         _ if old <= half => (reference_consistency(old, left, is_known), Some(right)),
         _ => (reference_consistency(old - half, right, false), Some(left)),
     };

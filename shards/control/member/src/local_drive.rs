@@ -122,7 +122,7 @@ impl LocalDrive for MemberDrive {
         let state = self.cluster.state();
         Heartbeat {
             history: raft.has_cluster().then(|| state.cluster.history.position(state.epoch)),
-            applied: Some(applied).filter(|_| raft.has_cluster() && !raft.is_recovering),
+            applied: (raft.has_cluster() && !raft.is_recovering).then_some(applied),
             generation: Some(self.cluster_map().generation).filter(|generation| generation.number > 0),
             incarnation: self.identity.incarnation,
             store: self.identity.store.clone(),

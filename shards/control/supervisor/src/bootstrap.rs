@@ -260,7 +260,7 @@ impl StartingDrive {
         let is_known_to_others = map.generation.number > 0 || map.drives.iter().any(is_remote);
         let entry = map.drives.get(&self.id).filter(|_| is_known_to_others);
         let previous = entry.and_then(|drive| drive.address.parse().ok());
-        previous.or(own_seed).or(Some(self.local_address).filter(|_| self.is_seedless()))
+        previous.or(own_seed).or(self.is_seedless().then_some(self.local_address))
     }
 
     /// Returns the newest protocol version that all initial drives of a new cluster support.

@@ -73,7 +73,7 @@ impl LatencyComparison {
     /// `None` unless there are at least two others. The upper median is used, so that if two of
     /// three drives are slow, neither is compared with the fast one.
     fn of(own: Duration, sorted: &[Duration]) -> Option<Self> {
-        let middle = Some(sorted.len().saturating_sub(1) / 2).filter(|_| sorted.len() > 2)?;
+        let middle = (sorted.len() > 2).then_some(sorted.len().saturating_sub(1) / 2)?;
         Some(Self { own, typical: if own > sorted[middle] { sorted[middle] } else { sorted[middle + 1] } })
     }
 

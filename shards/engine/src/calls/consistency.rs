@@ -38,7 +38,7 @@ pub struct LookupOnReplica(pub Lookup);
 impl<E: Env> Engine<E> {
     pub(crate) async fn put_object_early(&self, call: PutObjectEarly) -> Result<WrittenEarly, EngineError> {
         let ((on_durable, durable), (on_done, done)) = (oneshot(), oneshot());
-        let on_durable = Some(on_durable).filter(|_| call.level < WriteConsistency::Quorum);
+        let on_durable = (call.level < WriteConsistency::Quorum).then_some(on_durable);
         // The write outlives this call: it frees what it replaces only once it is committed.
         let engine = self.clone();
         self.env()

@@ -28,12 +28,12 @@ impl<E: Env> DataPlane<E> {
     pub(super) async fn run_ticks(self: Rc<Self>) {
         let (env, activity) = (&self.shard.env, &self.shard.activity);
         let (mut swept_at, mut stuck_since) = (env.now(), BTreeMap::new());
-        for tick in 1_u32.. {
+        for tick in (1..=TICKS_PER_PROBE).cycle() {
             let woken = race(activity.until_unsettled(), env.next_period(timeouts::IDLE_TICK)).await;
             if let Either::First(()) = woken {
                 env.sleep_for(timeouts::TICK).await;
             }
-            let (now, should_probe) = (env.now(), tick % TICKS_PER_PROBE == 0);
+            let (now, should_probe) = (env.now(), tick == TICKS_PER_PROBE);
             self.pins.expire(now);
             self.staging.expire(now);
             if now >= swept_at + timeouts::FULL_SWEEP {

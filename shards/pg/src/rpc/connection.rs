@@ -119,9 +119,9 @@ impl<E: Env> Connection<E> {
         attachment: Bytes,
     ) -> Result<(), RpcError> {
         // The receiver would keep the first frames of a message that is abandoned halfway.
-        let mut unfinished = CloseOnDrop(Some(self).filter(|_| message.len() > FRAME_BYTES_MAX));
+        let mut unfinished = CloseOnDrop((message.len() > FRAME_BYTES_MAX).then_some(self));
         let sent = send_frames(&self.sender, kind, id, message, attachment).await;
-        unfinished.0 = Some(self).filter(|_| sent.is_err());
+        unfinished.0 = sent.is_err().then_some(self);
         sent
     }
 

@@ -27,7 +27,7 @@ fn body() -> Box<ExtentBody> {
 }
 
 fn key() -> Box<[u8]> {
-    [b'k'].into()
+    (*b"k").into()
 }
 
 fn history() -> EpochHistory {

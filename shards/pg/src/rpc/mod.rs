@@ -177,7 +177,7 @@ pub(crate) trait Service<B> {
 /// Encodes a message; `None` if it contains a call that is valid only within a host.
 #[inline(never)]
 fn encode(message: &impl Serialize) -> Option<Bytes> {
-    postcard::to_stdvec(message).ok().map(Bytes::from)
+    postcard::to_vec(message).ok().map(Bytes::from)
 }
 
 #[inline(never)]

@@ -23,7 +23,7 @@ fn describe(bucket: &Bucket, map: &ClusterMap) -> BucketSharding {
         bucket: bucket.name.clone(),
         pgs: bucket.pgs,
         phase: reshard.phase,
-        target_pgs: Some(reshard.target).filter(|_| reshard.phase != ReshardPhase::Idle),
+        target_pgs: (reshard.phase != ReshardPhase::Idle).then_some(reshard.target),
         pgs_pending: reshard.pending.len(),
         lacks_space: reshard.phase == ReshardPhase::Copying
             && highest_fullness(map) >= Fullness::BackfillFull,

@@ -63,7 +63,8 @@ impl Drop for HungCore {
 pub fn build_library(folder: &Path, name: &str) -> PathBuf {
     let library = folder.join(format!("{name}.so"));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../e2e/fixtures/{name}.c"));
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    let built =
+        Command::new("cc").args(["-std=gnu2x", "-shared", "-fPIC", "-o"]).args([&library, &source]).status();
     assert!(built.expect("a C compiler").success());
     library
 }

@@ -547,7 +547,7 @@ impl FaultInjector {
     /// its power, but loses contact with the control plane.
     pub(crate) async fn blackout(self: &Rc<Self>) {
         let pg = self.any_pg();
-        let spared = Some(self.cluster.primary(pg)).filter(|_| self.world().rng(|rng| rng.chance(2, 3)));
+        let spared = self.world().rng(|rng| rng.chance(2, 3)).then_some(self.cluster.primary(pg));
         let is_over = Rc::new(Cell::new(false));
         self.world().spawn(self.clone().probe(pg, is_over.clone()));
         if let Some(primary) = spared.filter(|_| self.world().rng(|rng| rng.chance(2, 3))) {

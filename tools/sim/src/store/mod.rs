@@ -253,7 +253,7 @@ impl Run {
         if self.plan.holds_commits {
             // Under a relaxed sync policy, a power cut may lose an epoch record and revive the
             // records that it rolled back.
-            let model = Some(self.model.clone()).filter(|_| self.plan.sync == SyncPolicy::Always);
+            let model = (self.plan.sync == SyncPolicy::Always).then_some(self.model.clone());
             let (drive, world) = (boot.drive.clone(), self.world().clone());
             self.world().spawn(commits::defer_commits(drive, world, self.plan.pg_count, model));
         }

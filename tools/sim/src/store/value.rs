@@ -52,12 +52,12 @@ pub fn fill_body(body: u64, from: u64, out: &mut [u8]) {
     let (head, rest) = out.split_at_mut(lead);
     fill_within(body, from, head);
     let first = (from + lead as u64) / 8;
-    let mut words = rest.chunks_exact_mut(8);
+    let (words, remainder) = rest.as_chunks_mut();
     let count = words.len() as u64;
-    for (place, word) in (first..).zip(&mut words) {
-        word.copy_from_slice(&word_of(body, place).to_le_bytes());
+    for (place, word) in (first..).zip(words) {
+        *word = word_of(body, place).to_le_bytes();
     }
-    fill_within(body, (first + count) * 8, words.into_remainder());
+    fill_within(body, (first + count) * 8, remainder);
 }
 
 /// Writes a part of one 8-byte word of a body into `out`; `from` is its offset in the body.

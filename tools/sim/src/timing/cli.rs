@@ -128,7 +128,6 @@ fn execute(name: &str, options: &[String]) -> Result<(), String> {
 }
 
 /// Runs the command with the arguments that follow `timing`.
-#[must_use]
 pub fn main(arguments: &[String]) -> ExitCode {
     let Some((name, options)) = arguments.split_first().filter(|(name, _)| *name != "--help") else {
         println!("{HELP}");

@@ -175,7 +175,7 @@ pub fn pages_of(bytes: &[u8]) -> Vec<Page> {
             Rc::new(bytes.try_into().expect("whole pages"))
         }
     };
-    bytes.chunks_exact(PAGE_BYTES).map(page).collect()
+    bytes.chunks(PAGE_BYTES).map(page).collect()
 }
 
 /// Applies the outcome of one write at a power cut: 0 is lost, 1 is complete, and 2 keeps some
@@ -186,7 +186,7 @@ pub fn survive(media: &mut Media, write: &Unflushed, outcome: u64, rng: &mut Rng
         1 => media.put(write.offset, &write.pages),
         _ => {
             for (number, page) in write.pages.iter().enumerate() {
-                for (index, sector) in page.chunks_exact(SECTOR_BYTES).enumerate() {
+                for (index, sector) in page.chunks(SECTOR_BYTES).enumerate() {
                     if rng.chance(1, 2) {
                         media.patch(
                             write.offset + (number * PAGE_BYTES + index * SECTOR_BYTES) as u64,

@@ -255,8 +255,10 @@ impl Places {
             }
             // Packages of other versions would be found, too.
             let _ = std::fs::remove_dir_all(&packages);
-            let mut install =
-                command("mvn", &["--quiet", "-Dstyle.color=never", "dependency:copy-dependencies"]);
+            let mut install = command(
+                "mvn",
+                &["--quiet", "-Dstyle.color=never", "enforcer:enforce", "dependency:copy-dependencies"],
+            );
             install.arg("--file").arg(pom);
             install.arg(format!("-Dmaven.repo.local={}", kept.join("repository").display()));
             install.arg(format!("-DoutputDirectory={}", packages.display()));

@@ -127,7 +127,7 @@ fn run_suite(options: &Options, expected: &Expectations) -> Result<Vec<TestResul
     let mut configure = python(&venv);
     configure.arg(sources().join("configure.py")).arg(&folder).arg(setup.endpoint());
     if !succeeds(configure.arg(&setup.access_key).arg(&setup.secret_key).arg(LIFECYCLE_DAY_SECONDS)) {
-        return Err("cannot configure the suite\nhint: it needs Python 3.11 or later".into());
+        return Err("cannot configure the suite\nhint: it needs Python 3.14 or later".into());
     }
     let mut results = Vec::new();
     for (phase, workers) in PHASES {

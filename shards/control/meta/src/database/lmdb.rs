@@ -19,7 +19,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use heed::{AnyTls, CompactionOption, Env, EnvOpenOptions, RoTxn, RwTxn, types::Bytes};
+use heed::{AnyTls, CommitOrAbort, CompactionOption, Env, EnvOpenOptions, RoTxn, RwTxn, types::Bytes};
 use stria_base::GIB;
 
 use super::{
@@ -59,8 +59,8 @@ fn close_on_exec(file: &Path) -> std::io::Result<()> {
 /// The handles of the databases in an environment.
 #[derive(Clone, Copy)]
 struct TableHandles {
-    records: [heed::Database<Bytes, Bytes>; Table::ALL.len()],
-    checksums: heed::Database<Bytes, Bytes>,
+    records: [heed::Database<'static, Bytes, Bytes>; Table::ALL.len()],
+    checksums: heed::Database<'static, Bytes, Bytes>,
 }
 
 type ScrubThread = JoinHandle<Result<(), MetaStoreError>>;
@@ -106,23 +106,25 @@ impl LmdbDatabase {
         let env = unsafe { options.open(directory) }?;
         // A stale reader, left by a killed backup process, would keep LMDB from reusing pages.
         env.clear_stale_readers()?;
-        let mut txn = env.write_txn()?;
-        let checksums = env.create_database(&mut txn, Some(CHECKSUMS))?;
-        let mut tables = [checksums; Table::ALL.len()];
-        for table in Table::ALL {
-            tables[table as usize] = env.create_database(&mut txn, Some(table.name()))?;
-        }
-        txn.commit()?;
+        let created = env.create_databases_and_commit(env.write_txn()?, |opener, txn| {
+            let checksums = opener.create_database(txn, Some(CHECKSUMS))?;
+            let mut records = [checksums; Table::ALL.len()];
+            for table in Table::ALL {
+                records[table as usize] = opener.create_database(txn, Some(table.name()))?;
+            }
+            heed::Result::Ok(CommitOrAbort::<_, ()>::Commit((records, checksums)))
+        });
+        let (records, checksums) = created?.unwrap_commit();
         // The file's directory entry has to survive a power cut too.
         File::options().read(true).open(directory)?.sync_all()?;
         let file = directory.join(DATA_FILE);
         close_on_exec(&file)?;
         let reserve = SpaceReserve::open(&file)?;
-        let tables = TableHandles { records: tables, checksums };
+        let tables = TableHandles { records, checksums };
         Ok(Self { env, tables, scrub: Mutex::default(), sizes: Mutex::default(), file, reserve, _lock: None })
     }
 
-    fn table(&self, table: Table) -> heed::Database<Bytes, Bytes> {
+    fn table(&self, table: Table) -> heed::Database<'static, Bytes, Bytes> {
         self.tables.records[table as usize]
     }
 

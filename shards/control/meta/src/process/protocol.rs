@@ -75,7 +75,8 @@ impl From<RemoteError> for MetaStoreError {
 }
 
 pub(super) fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
-    let mut frame = postcard::to_extend(message, vec![0; LENGTH_BYTES]).map_err(io::Error::other)?;
+    let mut frame = vec![0; LENGTH_BYTES];
+    postcard::to_extend(message, &mut frame).map_err(io::Error::other)?;
     let length = (frame.len() - LENGTH_BYTES) as u64;
     frame[..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
     socket.write_all(&frame)

@@ -4,6 +4,8 @@
 //! partitioned leader acknowledges nothing. Raft runs on the "metadata" thread, which is the only
 //! user of LMDB and blocks on its syncs. The caller supplies the network as a [`RaftTransport`].
 
+#![expect(clippy::result_large_err, reason = "openraft defines the errors")]
+
 mod admission;
 mod batch;
 mod dedup;

@@ -246,7 +246,6 @@ impl<T: RaftTransport> RaftClient<T> {
     }
 }
 
-#[expect(clippy::result_large_err, reason = "openraft defines the error")]
 fn into_rpc_result<A, E: std::error::Error>(
     drive: DriveId,
     result: CallResult<A, E>,

@@ -36,7 +36,7 @@ impl Api {
 
     pub fn send(&mut self, method: &str, target: &str, body: &str) -> io::Result<Response> {
         let sum = base64::encode(digest::digest(&digest::SHA256, body.as_bytes()).as_ref());
-        let header = Some(("x-amz-checksum-sha256", sum.as_str())).filter(|_| body.starts_with('<'));
+        let header = body.starts_with('<').then_some(("x-amz-checksum-sha256", sum.as_str()));
         let response = Client::new(self.0).request_with(header, method, target, body.as_bytes())?;
         ensure(response.is_success(), || {
             format!("{method} {target}: {} {}", response.status, String::from_utf8_lossy(&response.body))

@@ -139,9 +139,9 @@ fn after(old: Option<&Page>, new: &Page, nth: usize, outcome: WriteOutcome) -> P
 fn page_hash(disk: usize, number: usize, page: &Page) -> u64 {
     const K: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut lanes = [disk as u64 + 1, number as u64 + 1, K, !K];
-    for chunk in page.chunks_exact(32) {
-        for (lane, word) in lanes.iter_mut().zip(chunk.chunks_exact(8)) {
-            let word = u64::from_le_bytes(word.try_into().expect("8 bytes"));
+    for chunk in page.as_chunks::<32>().0 {
+        for (lane, word) in lanes.iter_mut().zip(chunk.as_chunks().0) {
+            let word = u64::from_le_bytes(*word);
             *lane = (lane.rotate_left(5) ^ word).wrapping_mul(K);
         }
     }
