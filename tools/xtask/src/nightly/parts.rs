@@ -47,7 +47,7 @@ const OPERATOR: &str = "cluster/operator/Cargo.toml";
 pub enum Work {
     /// Each unit runs in a process of its own.
     Alone(fn(&str) -> bool),
-    /// Like `Alone`, for units that run none of the programs which the tier builds.
+    /// Like `Alone`, for units that need none of the tier's builds, or make their own.
     WithoutBuild(fn(&str) -> bool),
     /// Each unit is a mutant that the simulator must catch.
     SimMutants,

@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, process::ExitCode};
 use crate::{
     ci, coverage,
     nightly::parts::{Part, SERVER, Work, load_test},
-    run::{cargo, command, output, succeeds, target, top},
+    run::{Profile, Programs, cargo, command, output, succeeds, target, top},
     suites,
 };
 
@@ -104,11 +104,17 @@ pub const LAST: &[Part] = &[
     Part {
         name: "soak test, two hours",
         seconds: 9_300,
-        work: Work::Alone(|_| load_test("soak", &["--output", &target().join("soak").display().to_string()])),
+        work: Work::WithoutBuild(|_| soak()),
         highlights: &["rounds of snapshots", "of dead bytes", "peak RSS"],
         ..SERVER
     },
 ];
+
+/// Builds only the release programs. The drives of a failed run outlast the next run of the checks.
+fn soak() -> bool {
+    let [data, output] = ["soak-data", "soak"].map(|name| target().join(name).display().to_string());
+    Programs::build(Profile::Release).is_some() && load_test("soak", &["--data", &data, "--output", &output])
+}
 
 fn passes(outcome: Result<(), String>) -> bool {
     outcome.inspect_err(|error| eprintln!("error: {error}")).is_ok()
