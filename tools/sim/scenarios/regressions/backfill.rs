@@ -137,14 +137,16 @@ fn a_replica_that_its_primary_has_filled_can_delete_its_rows() {
     let store = up(&machine, 1).stores[0].clone();
     run(&machine, async move {
         let key = |seq: u64| Box::<[u8]>::from(format!("{seq:020}").as_bytes());
-        let mut last = 0;
+        let (mut last, mut has_checkpoint) = (0, false);
         loop {
             let body = NewBody::Inline { id: DataId(last.into()), bytes: vec![1; 30_000].into() };
             let changes = vec![Change::Put { key: key(last + 1), meta: Box::default(), body }];
             let record = ReplicatedRecord { pg_seq: last + 1, hlc: Hlc(last + 1), kept: None, changes };
             match store.append_replicated(PG, record).await {
                 Ok(()) => last += 1,
-                Err(StoreError::Full { .. }) => break,
+                Err(StoreError::Full { .. }) if has_checkpoint => break,
+                // The first refusal only awaits the last checkpoint for which there is space.
+                Err(StoreError::Full { .. }) => has_checkpoint = store.checkpoint().await.expect("it fits"),
                 Err(error) => panic!("{error}"),
             }
             store.flush().await.expect("no faults");
