@@ -121,7 +121,7 @@ fn full_store_keeps_its_history_until_the_operator_purges_or_evicts_it() {
         run("snapshot create cow first");
         run("history window cow 1d");
         let refusal = fill().expect_error(507, "InsufficientStorage").text();
-        assert!(refusal.contains("stria history purge cow"), "{refusal}");
+        assert!(refusal.contains("stria history status"), "{refusal}");
 
         run("history purge cow --yes");
         wait_for("an accepted PUT", || (overwrite().status == 200).then_some(()));
