@@ -9,8 +9,8 @@ use std::{process::Command, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::{
-    Error, GetOptions, GetRange, MultipartUpload, ObjectStore, PutMode, PutOptions, PutPayload,
-    UpdateVersion,
+    Error, GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, PutMode, PutOptions,
+    PutPayload, UpdateVersion,
     aws::{AmazonS3, AmazonS3Builder},
     path::Path,
     signer::Signer,
@@ -37,7 +37,7 @@ async fn main() {
     conditions(&store).await;
     delete_all(&store).await;
     println!(
-        "RESULT 0.12|put and get of 8 sizes, ranges, list of {KEYS} keys, multipart, copy, race of {RACERS} creates and updates, delete"
+        "RESULT 0.14|put and get of 8 sizes, ranges, list of {KEYS} keys, multipart, copy, race of {RACERS} creates and updates, delete"
     );
 }
 
