@@ -37,6 +37,10 @@ const PROBES: &[(&str, &str)] = &[
     ("needs FUSE (root) and mergerfs", "[ -w /dev/fuse ] && unshare --mount true && command -v mergerfs"),
     ("needs network namespaces (root) and iproute2", "unshare --net ip link"),
     ("needs network namespaces (root), iproute2 and curl", "unshare --net ip link && curl --version"),
+    (
+        "needs network namespaces (root), iproute2 and nftables",
+        "unshare --net sh -c 'ip link && nft list tables'",
+    ),
     ("needs python3 and ptrace", PTRACE),
     ("needs io_uring and 64 MiB of locked memory", URING),
     (
