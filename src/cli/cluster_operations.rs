@@ -1,7 +1,10 @@
 //! `stria cluster`: its subcommands, the admin requests that they make, and the text of plans and
 //! upgrades.
 
-use std::{fmt::Write, time::Duration};
+use std::{
+    fmt::Write,
+    time::{Duration, Instant},
+};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -24,6 +27,11 @@ use crate::{
 
 pub const NOTES: &str = "To add a host, run `stria cluster token` on an existing host, then run the command that it prints on the new machine.\n\n\
     Set --data to the directory of a local drive: requests go to its host, signed with its root credentials.";
+
+/// The longest wait for a host to open its drives after `read-only on`.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time between two health checks during that wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const SETTINGS: &str = "Settings:
   erasure         auto, off, or DATA+PARITY such as 8+4; applies to new objects
@@ -181,7 +189,7 @@ pub fn run(verb: ClusterVerb, target: &Target) -> Outcome {
                 .with_problem(damage.unreadable_bodies > 0)
         }
         ClusterVerb::Recover(args) => recover::run(args, target)?,
-        ClusterVerb::ReadOnly { mode } if mode == "on" => command::<EnableStaleReads>(target, &[], &[])?,
+        ClusterVerb::ReadOnly { mode } if mode == "on" => enable_stale_reads(target)?,
         ClusterVerb::ReadOnly { .. } => command::<DisableStaleReads>(target, &[], &[])?,
         ClusterVerb::Drain(drive) => drive.command::<DrainDrive>(target)?,
         ClusterVerb::Activate(drive) => drive.command::<ActivateDrive>(target)?,
@@ -213,6 +221,23 @@ pub fn run(verb: ClusterVerb, target: &Target) -> Outcome {
         }
         ClusterVerb::Resume => command::<ResumeRebalance>(target, &[], &[])?,
     })
+}
+
+/// Turns reads without a quorum on, and waits until the host serves them. One that was waiting for
+/// its cluster opens its volumes only now.
+#[expect(clippy::disallowed_methods, reason = "a command-line tool may block")]
+fn enable_stale_reads(target: &Target) -> Outcome {
+    let report = command::<EnableStaleReads>(target, &[], &[])?;
+    let (admin, deadline) = (target.admin()?, Instant::now() + START_TIMEOUT);
+    while admin.send(&GetHealth::request(&[]))?.json()["status"] == "starting" {
+        if Instant::now() >= deadline {
+            return Err("the mode is on, but the host serves no reads yet\n\
+                hint: its log says what it waits for, and `stria health` succeeds once it serves"
+                .into());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(report)
 }
 
 fn plan(verb: PlanVerb, target: &Target) -> Outcome<ChangePlan> {

@@ -67,6 +67,7 @@ fn a_server_that_starts_without_a_quorum_serves_reads_on_command() {
     });
     let warning = wait_for("read-only mode", || server.run(&["cluster", "read-only", "on"]).ok());
     assert!(warning.contains("may be outdated"), "{warning}");
+    server.run(&["health"]).expect("the command returns once the host serves");
     expect_only_reads(&server);
     server.run(&["cluster", "read-only", "off"]).expect("it is reversible");
     get("/kept/0").send_once_to(server.ports.s3).expect(503);
