@@ -101,7 +101,7 @@ fn variables() -> String {
          A host in a cluster also reads these variables, which are common in deployment templates. A value that would weaken the cluster's guarantees is an error.\n\
          A timeout or interval outside the range of its option is replaced by the nearest value, with a warning.\n\
          With `CLUSTER_ENABLED` and `--data`, but without a secret or a join token, the cluster secret derives from `ENCRYPTION_KEY`. \
-         A host stores it when it joins, so the key can be rotated.\n\n\
+         A host stores that secret when it joins, so rotating the key does not change it, and the former key still reveals it.\n\n\
          | variable | |\n|---|---|\n",
     );
     for (name, effect) in VARIABLES {
