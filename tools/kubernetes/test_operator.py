@@ -349,6 +349,16 @@ class Scenario:
         assert not self.auditor.stops
         change(resources=None)
 
+    def misspell_option(self):
+        options = SPEC["options"]
+        with self.step("misspell an option, and remove it again", [1, 2, 3]):
+            change(options={**options, "regoin": "eu-1"})
+            hint = "unknown option 'regoin'"
+            wait_for("the server's error", lambda: hint in conditions().get("Ready", {}).get("message", ""))
+            change(options={"regoin": None})
+            SPEC["options"] = options
+        assert self.auditor.stops == [3], self.auditor.stops
+
     def recreate_resource(self):
         with self.step("delete the resource, and create it on empty volumes and then on its own", [1, 2, 3]):
             secret, volumes = get("secret", "stria")["data"], [volume_of(host) for host in [1, 2, 3]]
@@ -444,6 +454,7 @@ class Scenario:
 
     def run(self):
         self.create_three_hosts()
+        self.misspell_option()
         self.recreate_resource()
         self.upgrade()
         self.grow()

@@ -70,10 +70,9 @@ pub enum SpecError {
 pub struct Manifests<'a> {
     cluster: &'a StriaCluster,
     name: String,
-    /// The variables for `spec.options`.
-    options: Vec<Value>,
-    /// The configuration file; empty without declarations.
-    setup: String,
+    /// The configuration file, with the options and the declarations. The server refuses an unknown
+    /// key in it, whereas it would only warn of an unknown variable.
+    configuration: String,
 }
 
 impl<'a> Manifests<'a> {
@@ -88,18 +87,16 @@ impl<'a> Manifests<'a> {
         if let Some(name) = RESERVED_OPTIONS.split(' ').find(|name| given.contains(&variable_of(name))) {
             return Err(SpecError::Reserved(name));
         }
-        let mut options = Vec::new();
-        for (name, value) in &spec.options {
-            let text = option_text(value).ok_or_else(|| SpecError::OptionValue(name.clone()))?;
-            // The kubelet would expand $(NAME).
-            options.push(json!({ "name": variable_of(name), "value": text.replace('$', "$$") }));
+        if let Some((name, _)) = spec.options.iter().find(|(_, value)| !is_option_value(value)) {
+            return Err(SpecError::OptionValue(name.clone()));
         }
         let tables = || spec.setup.values().filter_map(Value::as_array).flatten();
         let is_inline = |field: &&str| tables().any(|table| table.get(field).is_some());
         if let Some(field) = ["secret", "authorization"].into_iter().find(is_inline) {
             return Err(SpecError::InlineSecret(field));
         }
-        Ok(Self { cluster, name: cluster.name_any(), options, setup: toml::to_string(&spec.setup)? })
+        let configuration = toml::to_string(&spec.options)? + &toml::to_string(&spec.setup)?;
+        Ok(Self { cluster, name: cluster.name_any(), configuration })
     }
 
     /// Returns the name of a host's pod, which is also that of its claim.
@@ -205,8 +202,8 @@ impl<'a> Manifests<'a> {
         }
         metadata["annotations"] = json!(spec.pod_annotations);
         let mut volumes = vec![json!({ "name": "data", "persistentVolumeClaim": { "claimName": name } })];
-        if !self.setup.is_empty() {
-            metadata["annotations"][SETUP_ANNOTATION] = json!(self.setup);
+        if !self.configuration.is_empty() {
+            metadata["annotations"][SETUP_ANNOTATION] = json!(self.configuration);
             let field = json!({ "fieldPath": format!("metadata.annotations['{SETUP_ANNOTATION}']") });
             let files =
                 json!({ "defaultMode": 0o440, "items": [{ "path": "stria.toml", "fieldRef": field }] });
@@ -291,7 +288,7 @@ impl<'a> Manifests<'a> {
         })
     }
 
-    /// Options are variables, so that commands run with `kubectl exec` have them too.
+    /// The container has no arguments, so that commands run with `kubectl exec` have its options.
     fn variables(&self, id: HostId) -> Vec<Value> {
         let spec: &ClusterSpec = &self.cluster.spec;
         let plain = |option, value: &str| json!({ "name": variable_of(option), "value": value });
@@ -310,13 +307,12 @@ impl<'a> Manifests<'a> {
         for option in ["cluster-secret", "root-access-key", "root-secret-key", "metrics-token"] {
             variables.push(from_secret(option, credentials_name(self.cluster), option.to_owned(), false));
         }
-        if !self.setup.is_empty() {
+        if !self.configuration.is_empty() {
             variables.push(plain("config", "/setup/stria.toml"));
         }
         if spec.tls_secret.is_some() {
             variables.extend([plain("tls-cert", "/tls/tls.crt"), plain("tls-key", "/tls/tls.key")]);
         }
-        variables.extend(self.options.iter().cloned());
         variables.extend(spec.env.iter().flatten().map(|variable| json!(variable)));
         variables
     }
@@ -389,16 +385,12 @@ fn typed<K: DeserializeOwned>(manifest: Value) -> K {
 }
 
 fn variable_of(option: &str) -> String {
-    format!("STRIA_{}", option.to_uppercase().replace('-', "_"))
+    format!("STRIA_{}", option.to_uppercase().replace(['-', '.'], "_"))
 }
 
-fn option_text(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
-        Value::Array(values) => Some(values.iter().map(option_text).collect::<Option<Vec<_>>>()?.join(",")),
-        Value::Null | Value::Object(_) => None,
-    }
+fn is_option_value(value: &Value) -> bool {
+    let is_scalar = |value: &Value| matches!(value, Value::String(_) | Value::Bool(_) | Value::Number(_));
+    value.as_array().map_or(is_scalar(value), |values| values.iter().all(is_scalar))
 }
 
 #[cfg(test)]

@@ -184,7 +184,9 @@ impl HostPod {
         let of_kubelet = server.state.and_then(|state| state.waiting).and_then(|it| it.message.or(it.reason));
         let of_scheduler =
             conditions.into_iter().find(|it| it.type_ == "PodScheduled").and_then(|it| it.message);
-        let problem = of_exit.or(of_kubelet).or(of_scheduler).filter(|_| !is_ready);
+        let of_probe = (state == PodState::Running)
+            .then(|| format!("it fails its health check; `kubectl logs {}` says why", pod.name_any()));
+        let problem = of_exit.or(of_kubelet).or(of_scheduler).or(of_probe).filter(|_| !is_ready);
         let observed = Self {
             version: ObjectVersion::of(&pod.metadata),
             state,
