@@ -12,7 +12,7 @@ import { promisify } from "node:util";
 import { TLS_FIXTURES, Tab, freePorts, launchBrowser, scratch, startServer } from "./harness.mjs";
 import { mapPort } from "./proxy.mjs";
 
-const KEYCLOAK = "26.4.0";
+const KEYCLOAK = "26.7.3";
 const CACHE = join(dirname(process.env.STRIA_CONSOLE_DIR), "logins");
 const SUFFIX = "dc=example,dc=com";
 const ADMIN = `cn=admin,${SUFFIX}`;

@@ -30,7 +30,7 @@ FIXTURES = Path(__file__).resolve().parent.parent / "e2e/fixtures/tls"
 USER, PASSWORD = "stria", "secretsecret"
 # stria-faults signs its requests to MinIO with the key of tools/harness.
 S3_KEY, S3_SECRET = "e2e-root", "e2e-secret-of-the-test-server"
-KAFKA, MOTO, MINIO = "4.1.1", "5.2.7", "2025.01.20.14.49.07"
+KAFKA, MOTO, MINIO = "4.4.0", "5.2.7", "2025.01.20.14.49.07"
 OUTAGE_SECONDS = 3
 
 
