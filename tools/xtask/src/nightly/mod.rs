@@ -13,7 +13,7 @@ mod units;
 
 use std::{
     collections::BTreeSet,
-    fs,
+    fs::{self, File},
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
@@ -122,6 +122,8 @@ struct Run {
     until: Instant,
     /// Whether the programs have been built, once a unit has needed them.
     is_built: OnceLock<bool>,
+    /// The file from [`enter`].
+    _lock: File,
 }
 
 /// Runs the nightly tier in this checkout. The arguments are the number of hours and the folder for
@@ -136,6 +138,16 @@ fn report(outcome: Result<bool, String>) -> ExitCode {
         eprintln!("error: {message}");
         false
     }))
+}
+
+/// Returns a file on which every run holds a shared lock. Cleans up first unless another run is in
+/// progress, whose stores would look like leftovers.
+fn enter() -> std::io::Result<File> {
+    let file = File::create(target().join("runs.lock"))?;
+    if file.try_lock().is_ok() {
+        clean_up();
+    }
+    file.lock_shared().map(|()| file)
 }
 
 /// Removes the stores, mounts, loop devices and network namespaces that killed runs have left
@@ -235,8 +247,8 @@ fn excerpt(part: &Part, printed: &str) -> String {
 impl Run {
     fn begin(hours: &str, results: &Path) -> Result<Self, String> {
         let hours = parse_hours(hours).ok_or("the hours are invalid")?;
-        clean_up();
         Ok(Self {
+            _lock: enter().map_err(|error| format!("cannot lock {}: {error}", target().display()))?,
             results_log: Mutex::new(ResultsLog::open(results)?),
             logs: results.join("logs"),
             commit: head_commit()?,
