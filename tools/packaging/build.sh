@@ -148,12 +148,17 @@ needed_libraries() {
 
 # Collects the binary and this machine's copies of the libraries and CA certificates that it needs.
 build_rootfs() {
-    local root=$1/rootfs library bundle libc
+    local root=$1/rootfs library place bundle libc
     rm -rf "$root"
     install_binary "$root/usr"
-    for library in $(needed_libraries); do install -D -m 755 "$libraries$library" "$root$library"; done
-    # Before version 2.34, glibc loads its resolver at run time.
     libc=$(needed_libraries | grep '/libc\.so\.6$')
+    for library in $(needed_libraries); do
+        # The image has no ld.so.cache, so its loader finds only the libraries beside libc.
+        place=${libc%/*}/${library##*/}
+        if [[ $library = */ld-* ]]; then place=$library; fi
+        install -D -m 755 "$libraries$library" "$root$place"
+    done
+    # Before version 2.34, glibc loads its resolver at run time.
     for library in "${libc%/*}"/{libnss_dns,libnss_files,libresolv}.so.2; do
         if [ -e "$libraries$library" ]; then install -D -m 755 "$libraries$library" "$root$library"; fi
     done
