@@ -262,10 +262,16 @@ impl<E: Env> ErasureMaintenance<E> {
         }
     }
 
-    /// Schedules surveys and conversions if drives or settings have changed.
+    /// Schedules surveys and conversions if drives or settings have changed, or a recovery has
+    /// ended.
     fn track_drives(&self) {
         let (map, now) = (self.shard.map().clone(), self.shard.env.now());
         let before = self.map.replace(map.clone());
+        // The surveys of a recovered PG have counted its deleted bodies too.
+        for pg in before.recovered.keys().copied().map(PgId).filter(|pg| !map.is_recovered(*pg)) {
+            self.plane.layouts.update(pg, PgLayouts::request_survey);
+            self.surveys_due.notify_all();
+        }
         let condition = |(id, drive): (&DriveId, &Drive)| (*id, drive.is_up, drive.incarnation, drive.space);
         if !self.reserved.take_release(&self.shard)
             && (before.topology, before.rebalance_paused) == (map.topology, map.rebalance_paused)

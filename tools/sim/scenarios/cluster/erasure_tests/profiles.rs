@@ -68,6 +68,28 @@ fn a_too_wide_body_is_converted_once_a_recovery_is_resumed() {
     });
 }
 
+/// Regression: the status counted the body until it was reaped, which waits for its readers.
+#[test]
+fn a_deleted_body_no_longer_counts_as_unreadable_once_a_recovery_has_ended() {
+    on_drives(6, async |cluster| {
+        put_coded(&cluster).await;
+        let reader = primary(&cluster);
+        let (version, range) = (VersionSelector::Current, ReadRange::All);
+        let lookup = Lookup { locator: locator(KEY), version, body: true, range };
+        let found = reader.call(PG, lookup).await.expect("found");
+        let _pin = PinGuard::for_lookup(&reader.pg_client(), PG, &found);
+        delete(&reader, KEY).await.expect("all are up");
+        Arc::make_mut(&mut cluster.map.borrow_mut()).recovered.insert(PG.0, RecoveryPhase::Frozen);
+        outsiders(&cluster).into_iter().for_each(|drive| cluster.kill(drive, true));
+        sleep(&cluster, 60 * SECOND_NS).await;
+        assert_eq!(stats(&cluster).unreadable_bodies, 1, "the recovery may have undone the deletion");
+        cluster.change(&MapChange::ResumeRecovery);
+        sleep(&cluster, 30 * SECOND_NS).await;
+        assert!(!cluster.map.borrow().is_recovered(PG));
+        assert_eq!(stats(&cluster).unreadable_bodies, 0);
+    });
+}
+
 /// Regression: the removal of a drive waited until the upload was completed or aborted.
 #[test]
 fn a_too_wide_part_is_converted_while_its_upload_is_open() {
