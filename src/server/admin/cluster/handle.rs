@@ -117,20 +117,19 @@ impl ClusterHandle {
         JoinTokenResponse { token, valid_until_s, addresses, command }
     }
 
-    /// Returns the addresses of some hosts that are up, each with the key of one of its drives. A
-    /// host that no other has reached yet has registered a loopback address, which is of no use to
-    /// another machine.
+    /// Returns the addresses of some hosts that are up, each with the key of one of its drives.
     fn token_hosts(&self, map: &ClusterMap) -> Vec<(String, String)> {
-        let address_of = |(id, drive): (&DriveId, &Drive)| {
-            let is_loopback = drive.address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
-            let needs_guess = is_loopback && self.connections.is_local(*id);
-            let guess = needs_guess.then(|| self.connections.guess_own_address());
-            (guess.flatten().unwrap_or_else(|| drive.address.clone()), drive.keys.public.clone())
-        };
+        let guess = self.connections.guess_own_address();
+        let is_confirmed = self.connections.with_table(|table| table.hosts.external_address.is_some());
         let stays =
             |drive: &Drive| drive.is_up && !matches!(drive.state, DriveState::Leaving | DriveState::Removed);
-        let up: BTreeMap<_, _> =
-            map.drives.iter().filter(|(_, drive)| stays(drive)).map(address_of).collect();
+        let mut up = BTreeMap::new();
+        for (id, drive) in map.drives.iter().filter(|(_, drive)| stays(drive)) {
+            let guess = guess.as_deref().filter(|_| self.connections.is_local(*id));
+            for address in token_addresses(&drive.address, guess, is_confirmed) {
+                up.insert(address.to_owned(), drive.keys.public.clone());
+            }
+        }
         up.into_iter().take(token::DRIVES_MAX).collect()
     }
 
@@ -222,6 +221,20 @@ impl ClusterHandle {
     }
 }
 
+/// Returns the addresses at which another machine should try a host.
+///
+/// A host that no peer has reached since its start may have `registered` a loopback address, or the
+/// one that it had before a disaster. Only a peer can correct that, so the first one needs the
+/// host's own `guess`.
+fn token_addresses<'a>(registered: &'a str, guess: Option<&'a str>, is_confirmed: bool) -> Vec<&'a str> {
+    let is_loopback = registered.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
+    match guess {
+        Some(guess) if is_loopback => vec![guess],
+        Some(guess) if !is_confirmed => vec![registered, guess],
+        _ => vec![registered],
+    }
+}
+
 /// Returns a line that names the drives of the same server which still lack a drive's new state. A
 /// server's id is also that of its first drive, so the operator may have meant all of them.
 fn other_drives_hint(map: &ClusterMap, change: &MapChange) -> Option<String> {
@@ -237,4 +250,18 @@ fn other_drives_hint(map: &ClusterMap, change: &MapChange) -> Option<String> {
     (!others.is_empty()).then(|| {
         format!("\nhint: this affects one drive; for its whole server, repeat the command for {others}")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_names_the_present_address_of_a_host_that_no_peer_has_reached() {
+        let (former, present) = ("10.0.0.9:7000", "10.0.0.1:7000");
+        assert_eq!(token_addresses(former, Some(present), false), [former, present]);
+        assert_eq!(token_addresses(former, Some(present), true), [former]);
+        assert_eq!(token_addresses("127.0.1.1:7000", Some(present), true), [present]);
+        assert_eq!(token_addresses(former, None, false), [former]);
+    }
 }
