@@ -303,7 +303,12 @@ class Scenario:
         in_background(self.load.run)
 
     def wait_until_ready(self, hosts):
+        messages = set()
+
         def is_settled():
+            if (message := conditions().get("Ready", {}).get("message")) and message not in messages:
+                messages.add(message)
+                say(f"  status: {message}")
             claims, pods = (sorted(map(host_of, get(kind)["items"])) for kind in ["pvc", "pods"])
             return claims == pods == hosts and has_condition("Ready", "True", "Healthy")
 
