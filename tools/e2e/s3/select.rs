@@ -31,9 +31,10 @@ fn bomb(byte: u8) -> Vec<u8> {
 
 /// Counts the server's workers, including those that it has not reaped.
 fn workers(server: &Server) -> usize {
-    let setup = server.setup();
-    let metadata_processes = if setup.topology == Topology::Drives { setup.drive_count } else { 0 };
-    server.running.child_pids().len() - metadata_processes
+    let is_metadata_process = |pid: &u32| {
+        fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("metadata-process"))
+    };
+    server.running.child_pids().iter().filter(|pid| !is_metadata_process(pid)).count()
 }
 
 #[test]
