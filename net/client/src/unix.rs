@@ -1,7 +1,7 @@
 //! HTTP over a connected Unix socket.
 
 use std::{
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     os::unix::net::UnixStream,
 };
 
@@ -32,7 +32,7 @@ pub(crate) struct LocalTransport {
 }
 
 fn to_error(error: std::io::Error, timeout: NextTimeout) -> Error {
-    if error.kind() == std::io::ErrorKind::WouldBlock { Error::Timeout(timeout.reason) } else { error.into() }
+    if error.kind() == ErrorKind::WouldBlock { Error::Timeout(timeout.reason) } else { error.into() }
 }
 
 impl Transport for LocalTransport {
@@ -47,8 +47,13 @@ impl Transport for LocalTransport {
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
         self.stream.set_read_timeout(timeout.not_zero().map(|limit| *limit))?;
-        let bytes =
-            self.stream.read(self.buffers.input_append_buf()).map_err(|error| to_error(error, timeout))?;
+        // The kernel does not restart a read that has a timeout, not even after SIGCONT.
+        let bytes = loop {
+            match self.stream.read(self.buffers.input_append_buf()) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                outcome => break outcome.map_err(|error| to_error(error, timeout))?,
+            }
+        };
         self.buffers.input_appended(bytes);
         Ok(bytes > 0)
     }
