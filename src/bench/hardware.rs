@@ -187,7 +187,11 @@ impl HardwareReport {
     pub fn too_short_tests(&self) -> impl Iterator<Item = String> {
         let has_zero = |drive: &&DriveLimits| {
             let reads = [drive.read_bytes_per_second, drive.reads_per_second];
-            reads.into_iter().chain(drive.write_bytes_per_second).any(|rate| rate == 0.0)
+            reads
+                .into_iter()
+                .chain(drive.write_bytes_per_second)
+                .chain(drive.flush_us)
+                .any(|rate| rate == 0.0)
         };
         let drives = self.drives.iter().filter(has_zero).map(|drive| &drive.name);
         let runs = self.runs.iter().map(|run| &run.measurement).filter(|it| it.total.per_second == 0.0);
@@ -327,7 +331,8 @@ mod tests {
         let mut report = report();
         report.runs = vec![put(10_000_000, 160.0), put(4096, 0.0)];
         report.drives[..2].iter_mut().for_each(|it| it.write_bytes_per_second = Some(0.0));
-        assert_eq!(report.too_short_tests().count(), 3);
+        report.drives[2].flush_us = Some(0.0);
+        assert_eq!(report.too_short_tests().count(), 4);
         assert_eq!(percents(&report.utilization(&report.runs[0]))[0], (Resource::Drives, 40));
     }
 

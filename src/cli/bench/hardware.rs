@@ -54,6 +54,8 @@ const USABLE_BYTES_PER_WRITTEN_BYTE: u64 = 4;
 /// A temporary file takes at most one in this many of the free bytes of its file system.
 const FREE_BYTES_PER_FILE_BYTE: u64 = 32;
 const LINK_TEST_MAX: Duration = Duration::from_secs(5);
+/// A test of the drives that has lasted this long is not repeated, even if one completed nothing.
+const DRIVE_STALL_MAX: Duration = Duration::from_secs(20);
 
 const NOTES: &str = "Run it on a host of an idle store, because it saturates the drives and links. It writes only to \
     temporary files, its own bucket, and the devices that you pass as --spare.\n\n\
@@ -240,27 +242,43 @@ fn usable_bytes(path: &Path) -> u64 {
     file_system.map_or(0, |it| (it.f_bavail * it.f_frsize / FREE_BYTES_PER_FILE_BYTE).clamp(MIB, FILE_BYTES))
 }
 
-/// Runs each pattern on all drives at once, so that a shared disk or bus shows.
+/// Runs one pattern on all drives at once, so that a shared disk or bus shows. A drive that may
+/// not be written has no result for a write pattern.
+fn measure_together(
+    drives: &[OpenDrive],
+    load: &DriveLoad<'_>,
+    plan: &Plan,
+) -> Result<Vec<Option<Measurement>>, String> {
+    let measure = |(drive, core): (&OpenDrive, u16)| -> Result<Option<Measurement>, String> {
+        if matches!(load.pattern, "write" | "sync") && !drive.is_writable() {
+            return Ok(None);
+        }
+        let load = DriveLoad { cores: core..core + 1, ..*load };
+        let measured = drive.measure(&load, Workload::default(), plan)?;
+        match measured.errors.keys().next() {
+            Some(error) => Err(format!("cannot {} {}: {error}", load.pattern, drive.name)),
+            None => Ok(Some(measured)),
+        }
+    };
+    thread::scope(|scope| {
+        let threads = Vec::from_iter(drives.iter().zip(0..).map(|it| scope.spawn(move || measure(it))));
+        threads.into_iter().map(|thread| thread.join().expect("it does not panic")).collect()
+    })
+}
+
+/// Runs all patterns. A test in which a drive has completed nothing is repeated for twice as long.
 fn measure_drives(mut drives: Vec<OpenDrive>, plan: &Plan) -> Result<Vec<DriveLimits>, String> {
     let on_all = |drives: &[OpenDrive], pattern, block_bytes, depth| {
-        let measure = |(drive, core): (&OpenDrive, u16)| -> Result<Option<Measurement>, String> {
-            if matches!(pattern, "write" | "sync") && !drive.is_writable() {
-                return Ok(None);
+        let load = DriveLoad { pattern, block_bytes, depth, cores: 0..1 };
+        let mut plan = plan.clone();
+        loop {
+            let measured = measure_together(drives, &load, &plan)?;
+            let has_stalled = measured.iter().flatten().any(|it| it.total.count == 0);
+            if !has_stalled || plan.duration >= DRIVE_STALL_MAX || plan.interrupt.is_set() {
+                return Ok::<_, String>(measured);
             }
-            let load = DriveLoad { pattern, block_bytes, depth, cores: core..core + 1 };
-            let measured = drive.measure(&load, Workload::default(), plan)?;
-            match measured.errors.keys().next() {
-                Some(error) => Err(format!("cannot {pattern} {}: {error}", drive.name)),
-                None => Ok(Some(measured)),
-            }
-        };
-        thread::scope(|scope| {
-            let threads = Vec::from_iter(drives.iter().zip(0..).map(|it| scope.spawn(move || measure(it))));
-            threads
-                .into_iter()
-                .map(|thread| thread.join().expect("it does not panic"))
-                .collect::<Result<Vec<_>, _>>()
-        })
+            plan.duration *= 2;
+        }
     };
     let writes = on_all(&drives, "write", MIB, 8)?;
     for (drive, written) in drives.iter_mut().zip(&writes).filter(|(drive, _)| drive.is_empty_device()) {
