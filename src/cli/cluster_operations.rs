@@ -229,7 +229,11 @@ pub fn run(verb: ClusterVerb, target: &Target) -> Outcome {
 fn enable_stale_reads(target: &Target) -> Outcome {
     let report = command::<EnableStaleReads>(target, &[], &[])?;
     let (admin, deadline) = (target.admin()?, Instant::now() + START_TIMEOUT);
-    while admin.send(&GetHealth::request(&[]))?.json()["status"] == "starting" {
+    let is_starting = || admin.send(&GetHealth::request(&[])).map(|it| it.json()["status"] == "starting");
+    if is_starting()? {
+        eprintln!("waiting for the host to open its drives");
+    }
+    while is_starting()? {
         if Instant::now() >= deadline {
             return Err("the mode is on, but the host serves no reads yet\n\
                 hint: its log says what it waits for, and `stria health` succeeds once it serves"
