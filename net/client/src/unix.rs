@@ -3,12 +3,16 @@
 use std::{
     io::{ErrorKind, Read, Write},
     os::unix::net::UnixStream,
+    time::{Duration, Instant},
 };
 
 use ureq::{
     Error,
     unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport},
 };
+
+/// The timeout of a read whose time is up, because a socket refuses zero.
+const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 /// A connection for one request.
 #[derive(Debug)]
@@ -46,9 +50,11 @@ impl Transport for LocalTransport {
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        self.stream.set_read_timeout(timeout.not_zero().map(|limit| *limit))?;
+        let started = Instant::now();
         // The kernel does not restart a read that has a timeout, not even after SIGCONT.
         let bytes = loop {
+            let left = timeout.not_zero().map(|limit| limit.saturating_sub(started.elapsed()));
+            self.stream.set_read_timeout(left.map(|left| left.max(TIMEOUT_MIN)))?;
             match self.stream.read(self.buffers.input_append_buf()) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 outcome => break outcome.map_err(|error| to_error(error, timeout))?,

@@ -6,6 +6,7 @@ use std::{
     os::unix::process::CommandExt,
     process::Command,
     thread,
+    time::Duration,
 };
 
 use stria_api::client;
@@ -61,6 +62,22 @@ fn only_the_servers_user_is_trusted_on_the_socket() {
             "{header}"
         );
     }
+}
+
+#[test]
+fn a_command_that_is_suspended_while_it_waits_on_the_socket_continues() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(&folder.path().join("data"));
+    server.signal("STOP");
+    let mut scrub = stria_command();
+    scrub.args(["scrub", &format!("--admin-listen={}", server.setup().admin)]);
+    let mut scrub = must(Process::spawn(&mut scrub, None));
+    for name in ["STOP", "CONT"].repeat(10) {
+        thread::sleep(Duration::from_millis(50));
+        must(stria_harness::signal(scrub.pid(), name));
+    }
+    server.signal("CONT");
+    assert!(must(scrub.wait()).success(), "{}", scrub.log());
 }
 
 #[test]
