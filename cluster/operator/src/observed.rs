@@ -186,14 +186,19 @@ impl HostPod {
             conditions.into_iter().find(|it| it.type_ == "PodScheduled").and_then(|it| it.message);
         let of_probe = (state == PodState::Running)
             .then(|| format!("it fails its health check; `kubectl logs {}` says why", pod.name_any()));
-        let problem = of_exit.or(of_kubelet).or(of_scheduler).or(of_probe).filter(|_| !is_ready);
+        let problem = match (of_probe, of_exit) {
+            (Some(present), Some(earlier)) => Some(format!("{present}. Before that, {earlier}")),
+            (of_probe, of_exit) => of_probe.or(of_exit).or(of_kubelet).or(of_scheduler),
+        };
         let observed = Self {
             version: ObjectVersion::of(&pod.metadata),
             state,
             is_in_service: pod.labels().contains_key(SERVICE_LABEL),
             revision: pod.annotations().get(REVISION_ANNOTATION).cloned().unwrap_or_default(),
             created_at_s: pod.creation_timestamp().map_or(0, |time| time.0.as_second()),
-            problem: problem.map(|text| text.chars().take(PROBLEM_CHARACTERS_MAX).collect()),
+            problem: problem
+                .filter(|_| !is_ready)
+                .map(|text| text.chars().take(PROBLEM_CHARACTERS_MAX).collect()),
         };
         Some((host_of(&pod.metadata)?, observed))
     }
@@ -222,7 +227,7 @@ mod tests {
 
     use super::*;
 
-    fn state_of(state: &Value, code: i32, log: &str) -> PodState {
+    fn pod_after_exit(state: &Value, code: i32, log: &str) -> HostPod {
         let server = json!({
             "name": "stria",
             "state": state,
@@ -232,7 +237,20 @@ mod tests {
             "metadata": { "labels": { HOST_LABEL: "2" } },
             "status": { "phase": "Running", "containerStatuses": [server] },
         });
-        HostPod::of(&serde_json::from_value(pod).unwrap()).unwrap().1.state
+        HostPod::of(&serde_json::from_value(pod).unwrap()).unwrap().1
+    }
+
+    fn state_of(state: &Value, code: i32, log: &str) -> PodState {
+        pod_after_exit(state, code, log).state
+    }
+
+    #[test]
+    fn an_earlier_exit_does_not_hide_a_failed_health_check() {
+        let problem = pod_after_exit(&json!({ "running": {} }), 1, "error: no space").problem.unwrap();
+        assert!(
+            problem.starts_with("it fails its health check") && problem.ends_with("no space"),
+            "{problem}"
+        );
     }
 
     #[test]
