@@ -18,6 +18,7 @@ use stria_bench::{
 };
 pub use stria_harness::{ACCESS_KEY, SECRET_KEY};
 use stria_http::base64;
+use stria_s3::ErrorCode;
 use stria_sigv4::sign::Signer;
 use tokio::runtime::Runtime;
 
@@ -41,6 +42,13 @@ pub fn bench_target(address: SocketAddr) -> Target {
         prefix: String::new(),
         timeout: TIMEOUT,
     }
+}
+
+/// Returns the status of the error that is the whole of `body`, if it is one.
+fn late_error_status(body: &[u8]) -> Option<u16> {
+    let (_declaration, root) = std::str::from_utf8(body).ok()?.split_once("?>")?;
+    let code = elements(root.trim_start().strip_prefix("<Error>")?, "Code").next()?;
+    ErrorCode::from_name(code).map(ErrorCode::status)
 }
 
 /// One connection to a server, made when first needed and again after it broke.
@@ -89,6 +97,7 @@ impl Client {
     }
 
     /// Sends a signed request and reads the response; `target` is path and query, percent-encoded.
+    /// A slow copy or completion that fails after the status 200 gets the status of its error.
     ///
     /// # Errors
     /// When the connection fails. It is closed then, and whether the request was done is unknown.
@@ -114,6 +123,9 @@ impl Client {
         let mut response = self.send(&request, Some(&mut collect))?;
         if response.is_success() {
             response.body = received;
+            if matches!(method, "PUT" | "POST") {
+                response.status = late_error_status(&response.body).unwrap_or(response.status);
+            }
         }
         Ok(response)
     }
@@ -150,5 +162,17 @@ impl Client {
             .connection
             .signed_head(&Request { method, target, ..Request::default() }, body_bytes)?
             .to_vec())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_at_the_root_replaces_the_status() {
+        let status = |root: &str| late_error_status(format!("<?xml version=\"1.0\"?>\n   {root}").as_bytes());
+        assert_eq!(status("<Error><Code>SlowDown</Code></Error>"), Some(503));
+        assert_eq!(status("<DeleteResult><Error><Code>SlowDown</Code></Error></DeleteResult>"), None);
     }
 }

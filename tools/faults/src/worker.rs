@@ -205,9 +205,9 @@ impl Worker {
         self.journal.begin(key, Some(Content::of(body)))?;
         let response =
             client.request("POST", &format!("/{BUCKET}/{key}?uploadId={id}"), complete.as_bytes())?;
-        let done = String::from_utf8_lossy(&response.body).contains("CompleteMultipartUploadResult");
-        if response.is_success() && !done {
-            findings.wrong.push(format!("{key}: completed without a result"));
+        let text = String::from_utf8_lossy(&response.body);
+        if response.is_success() && !text.contains("CompleteMultipartUploadResult") {
+            findings.wrong.push(format!("{key}: completed without a result: {text}"));
         }
         self.settle(key, &response, findings)
     }
