@@ -132,8 +132,15 @@ pub fn render_damage(damage: &Damage) -> String {
             let tables = damage_table("objects", damage, false)
                 + &damage_table("overwritten or deleted objects in the history", damage, true);
             let hint = "hint: bring back their drives, or restore the objects from elsewhere";
+            let unlisted = match (damage.objects.len() as u64) < count {
+                true => {
+                    "note: the count also has parts, objects beyond the first 10,000, and until \
+                    `stria cluster recover --resume` those that were deleted or overwritten\n"
+                }
+                false => "",
+            };
             format!(
-                "{tables}{} too few readable fragments\n{hint}\n",
+                "{tables}{} too few readable fragments\n{unlisted}{hint}\n",
                 counted(count, "object or part has", "objects or parts have")
             )
         }
@@ -168,7 +175,7 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
             let _ = write!(text, ", {} degraded", print_size(status.degraded_bytes.min(total)));
         }
         let _ = match margin {
-            ..0 => writeln!(
+            ..0 if status.unreadable_bodies > 0 => writeln!(
                 text,
                 "\nwarning: {} UNREADABLE\nhint: list them with `stria cluster damage`",
                 counted(status.unreadable_bodies, "object or part is", "objects or parts are")

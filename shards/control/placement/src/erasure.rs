@@ -228,7 +228,7 @@ pub struct ErasureStats {
     pub domain_margin: Option<u8>,
     /// The bytes of the bodies that lack some readable fragment.
     pub degraded_bytes: u64,
-    /// The number of bodies with a negative margin.
+    /// The number of bodies with a negative margin. A pack counts as its live members.
     pub unreadable_bodies: u64,
     /// The bytes of the fragments that are going to be rebuilt or moved.
     pub repair_bytes: u64,

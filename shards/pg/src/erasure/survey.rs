@@ -16,6 +16,7 @@ use stria_base::{DataId, PgId};
 use stria_engine::{
     EngineError, LayoutObserver,
     calls::LayoutLocator,
+    decode_retired,
     keys::RowKind,
     large_bodies::{BodyCursor, LargeBody},
     layout::{Fragment, FragmentSet, Layout, PendingSet},
@@ -60,6 +61,8 @@ pub(super) struct Walk {
     needs_another_look: bool,
     /// The time spent waiting for stalled holders. It does not lengthen the pause after a survey.
     stalled: Duration,
+    /// The numbers of the retired members of each pack. They are read at the first unreadable pack.
+    retired_members: Option<BTreeMap<DataId, Vec<u16>>>,
 }
 
 impl Walk {
@@ -71,6 +74,7 @@ impl Walk {
             tally: Tally::default(),
             needs_another_look: false,
             stalled: Duration::ZERO,
+            retired_members: None,
         }
     }
 }
@@ -100,7 +104,7 @@ impl CodedLayout {
         Striping::new(self.layout.bytes, self.set.data, self.set.cell_log2).fragment_bytes()
     }
 
-    /// Returns the statistics of this body alone.
+    /// Returns the statistics of this body alone, without the number of unreadable bodies.
     pub(super) fn stats(&self, assessment: &Assessment) -> ErasureStats {
         let plan = assessment.plan.as_ref();
         let new_fragments = plan.map_or(0, |plan| plan.holders.iter().flatten().count());
@@ -109,7 +113,6 @@ impl CodedLayout {
         let mut stats = ErasureStats {
             domain_margin: Some(assessment.domain_margin),
             degraded_bytes: if assessment.margin < self.set.parity() as i8 { self.layout.bytes } else { 0 },
-            unreadable_bodies: (assessment.margin < 0).into(),
             repair_bytes,
             rebuild_bytes: if is_rebuild { repair_bytes } else { 0 },
             unplaced_bytes: assessment.unplaced as u64 * self.fragment_bytes(),
@@ -216,11 +219,45 @@ impl<E: Env> ErasureMaintenance<E> {
         for body in &bodies {
             let assessment = self.assess(body, &damaged);
             stats.merge(&body.stats(&assessment));
+            if assessment.margin < 0 {
+                stats.unreadable_bodies += self.count_live(walk, body).await?;
+            }
             self.note_findings(walk, body, &assessment);
             slice.step(env).await;
         }
         self.plane.layouts.update(walk.pg, |state| state.on_surveyed(walk.after, &stats));
         Ok(None)
+    }
+
+    /// Returns the number of objects and parts that need `body`: one, or the members of a pack that
+    /// are not retired.
+    async fn count_live(&self, walk: &mut Walk, body: &CodedLayout) -> Result<u64, EngineError> {
+        let Some(usage) = &body.layout.pack else { return Ok(1) };
+        // The retired rows of a recovered PG may be wrong.
+        if walk.retired_members.is_none() && !self.shard.map().is_recovered(walk.pg) {
+            walk.retired_members = Some(self.retired_members(walk.pg).await?);
+        }
+        let retired = walk.retired_members.as_ref().and_then(|packs| packs.get(&body.locator.body));
+        let is_live = |number: &u16| retired.is_none_or(|retired| !retired.contains(number));
+        Ok(usage.members().filter(is_live).count() as u64)
+    }
+
+    async fn retired_members(&self, pg: PgId) -> Result<BTreeMap<DataId, Vec<u16>>, EngineError> {
+        let (mut packs, mut after) = (BTreeMap::<DataId, Vec<u16>>::new(), None);
+        let mut slice = TimeSlice::start(&self.shard.env);
+        loop {
+            let page = self
+                .shard
+                .engine
+                .reserved_rows(pg, RowKind::Retired, after, |row| decode_retired(row).ok()?);
+            let page = page.await?;
+            let Some((last, _)) = page.last() else { return Ok(packs) };
+            after = Some(*last);
+            for member in page.into_iter().filter_map(|(_, member)| member) {
+                packs.entry(member.pack).or_default().push(member.number);
+            }
+            slice.step(&self.shard.env).await;
+        }
     }
 
     /// Waits until the layouts that were accepted under an older cluster map are visible.
@@ -427,6 +464,9 @@ impl<E: Env> ErasureMaintenance<E> {
         if assessment.margin < 0 {
             unreadable
                 .extend((unreadable.len() < ErasureReport::UNREADABLE_MAX).then_some(body.locator.body));
+            // The operator replaces these objects now. A recovered PG reaps nothing, which would
+            // otherwise cause the next survey.
+            walk.needs_another_look |= self.shard.map().is_recovered(walk.pg);
         }
         // A holder may stay down for too long, or a full one may get space again.
         walk.needs_another_look |= assessment.margin == 0 || assessment.unplaced > 0;

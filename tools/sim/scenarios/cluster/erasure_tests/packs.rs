@@ -101,6 +101,21 @@ fn old_bodies_are_packed_and_keep_their_metadata() {
     });
 }
 
+/// Regression: a pack counted as one object, and also when only readers kept its members.
+#[test]
+fn an_unreadable_pack_counts_as_its_members_that_are_not_deleted() {
+    on_drives(6, async |cluster| {
+        put_pack(&cluster).await;
+        let reader = primary(&cluster);
+        let found = reader.call(PG, lookup(0)).await.expect("found");
+        let _pin = PinGuard::for_lookup(&reader.pg_client(), PG, &found);
+        delete_objects(&cluster, 0..1).await;
+        outsiders(&cluster).into_iter().for_each(|drive| cluster.kill(drive, true));
+        sleep(&cluster, 60 * SECOND_NS).await;
+        assert_eq!(stats(&cluster).unreadable_bodies, 11);
+    });
+}
+
 #[test]
 fn nothing_is_packed_while_packing_is_off() {
     on_drives(6, async |cluster| {
