@@ -151,6 +151,8 @@ fn reset_voters(
         .filter(|(id, _)| !stopped.contains_key(id))
         .map(|(id, drive)| (*id, drive.address.clone()))
         .collect();
+    let unopened = Vec::from_iter(remote.keys().copied().filter(|id| is_sibling(&state.cluster, local, *id)));
+    check_siblings(config, stopped.len(), &unopened, names, lost.as_deref())?;
     let running = probe(config, (local, stopped[&local].path()), remote.values().cloned().collect())?;
     let lost =
         lost.unwrap_or_else(|| remote.keys().copied().filter(|id| !running.contains_key(id)).collect());
@@ -199,11 +201,38 @@ fn reset_voters(
     Ok(report)
 }
 
-/// Returns the heartbeats of the drives that respond at `addresses`.
+fn is_sibling(map: &ClusterMap, one: DriveId, other: DriveId) -> bool {
+    let host = |id: DriveId| map.drives.get(&id).map(|drive| (id.host(), &drive.name.host));
+    host(one) == host(other)
+}
+
+/// Checks that this host's `unopened` drives are lost, and were not just left out of the options.
+/// A stopped host cannot respond for them. `opened` is the number of its other drives.
+fn check_siblings(
+    config: &Target,
+    opened: usize,
+    unopened: &[DriveId],
+    names: &DriveNames,
+    lost: Option<&[DriveId]>,
+) -> Outcome<()> {
+    let names_all = config.drives.with_added().len() >= opened + unopened.len();
+    for id in unopened {
+        let drive = describe_drive(names, id.0);
+        if !names_all && !lost.is_some_and(|lost| lost.contains(id)) {
+            let hint = "pass all --drive options of `stria serve`, also those of lost drives";
+            return Err(format!("{drive} belongs to this host, but no option names it\nhint: {hint}").into());
+        }
+        eprintln!("warning: {drive} belongs to this host, but was not found among its drives");
+    }
+    Ok(())
+}
+
+/// Returns the heartbeats of the drives that respond at `addresses`, at the seeds, or at a
+/// discovered address. Without a quorum, the map cannot learn that a host has moved.
 fn probe(
     config: &Target,
     (local, data): (DriveId, &Path),
-    addresses: Vec<String>,
+    mut addresses: BTreeSet<String>,
 ) -> Outcome<BTreeMap<DriveId, Heartbeat>> {
     let stored = DriveRecords::of(data)
         .read_text(SECRET_FILE)?
@@ -216,7 +245,11 @@ fn probe(
     let files = config.cluster.as_ref().and_then(|cluster| cluster.certificate.clone());
     let certificate = files.map(|mut files| files.load()).transpose()?.map(SharedCertificate::new);
     let identity = Identity::with_options(HostId(local.0), &secret, 0, certificate.as_ref());
-    let heartbeats = runtime.block_on(fetch_heartbeats(addresses, &identity));
+    if let Some(cluster) = &config.cluster {
+        let found = runtime.block_on(cluster.find_hosts(&secret));
+        addresses.extend(found.map_err(|error| format!("cannot search for the other hosts: {error}"))?);
+    }
+    let heartbeats = runtime.block_on(fetch_heartbeats(Vec::from_iter(addresses), &identity));
     runtime.shutdown_background();
     let heartbeats =
         heartbeats.map_err(|error| format!("cannot ask {error}\nhint: pass the options of `stria serve`"))?;
@@ -325,7 +358,7 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
         );
     }
     text += &match report.pgs.is_empty() {
-        true if report.is_pair => "this host of the pair has every acknowledged write\n".to_owned(),
+        true if report.is_pair => "this host of the pair has every acknowledged write, unless its drives are an old copy or the other host has continued alone\n".to_owned(),
         true => "every PG continues without them\n".to_owned(),
         false => format!("affected buckets: {}\n", list(report.buckets.clone())),
     };

@@ -131,6 +131,18 @@ impl ClusterConfig {
         self.secret.as_ref().expect("startup redeems the token first")
     }
 
+    /// Returns the seeds, and the addresses that one search with the cluster's `secret` discovers.
+    ///
+    /// # Errors
+    /// If the port for broadcast discovery is in use.
+    pub async fn find_hosts(&self, secret: &Secret) -> std::io::Result<Vec<String>> {
+        let mut addresses = self.seeds.clone();
+        if let Some(search) = &self.search {
+            addresses.extend(search.method.search_once(self.listen, secret).await?);
+        }
+        Ok(addresses)
+    }
+
     /// Returns the options of one drive. Blocks while the drive hangs.
     ///
     /// # Errors

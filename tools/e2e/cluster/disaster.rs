@@ -1,10 +1,12 @@
 //! `stria cluster recover`, after drives were lost together with a quorum.
 
+use std::path::Path;
+
 use stria_api::{client, cluster::ObjectPlacement};
 use stria_harness::{
     drives::DriveServer,
     hosts::{Hosts, cluster, drive_status},
-    server::{refused_with, stria_command},
+    server::{Ports, refused_with, stria_command},
     *,
 };
 
@@ -64,6 +66,43 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
     server.wait_for_status("frozen PGs", |status| status.pgs_frozen > 0);
     server.run(&["cluster", "recover", "--resume"]).expect("resumed");
     server.wait_for_status("no frozen PG", |status| status.pgs_frozen == 0);
+}
+
+/// Returns both outputs of `stria cluster recover`, which changes nothing without `--accept-loss`.
+fn plan(data: &Path, flags: &[String]) -> String {
+    let mut recover = stria_command();
+    let ended = recover.args(["cluster", "recover", "--data"]).arg(data).args(flags).output();
+    let ended = ended.expect("it runs");
+    String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned()
+}
+
+#[test]
+fn a_drive_that_the_options_omit_is_not_taken_for_lost() {
+    let mut server = DriveServer::start(3, &["--pg-count=8"]);
+    server.stop();
+    let refusal = plan(&server.setup.drive(0), &[]);
+    assert!(refusal.contains("(id 257) belongs to this host, but no option names it"), "{refusal}");
+}
+
+#[test]
+#[ignore = "slow: a cluster"]
+fn a_survivor_at_a_new_address_is_not_taken_for_lost() {
+    let mut hosts = Hosts::new();
+    let servers = hosts.start_three();
+    put("/kept", "").send_to(servers[0].ports.s3).expect(200);
+    let [first, _, third] = servers.each_ref().map(|server| server.data().to_owned());
+    drop(servers);
+    hosts.links[2] = Ports::free().s3;
+    let ports = Ports::free();
+    let mut serve = stria_command();
+    serve.args(["serve", "--data"]).arg(third).args(hosts.flags(3));
+    serve.args([
+        format!("--listen=127.0.0.1:{}", ports.s3),
+        format!("--admin-listen=127.0.0.1:{}", ports.admin),
+    ]);
+    let _moved = must(Process::spawn(&mut serve, None));
+    let flags = [&hosts.flags(1)[..], &["--lost=2,3".to_owned()]].concat();
+    wait_for("the moved host", || plan(&first, &flags).contains("(id 3) is running").then_some(()));
 }
 
 #[test]

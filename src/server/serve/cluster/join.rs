@@ -172,17 +172,9 @@ fn explain_refusal(refusal: Distrust) -> JoinError {
 /// # Errors
 /// If the port for broadcast discovery is in use.
 pub async fn find_hosts(config: &ClusterConfig) -> Result<Vec<String>, ServeError> {
-    let mut seeds = config.seeds.clone();
-    if let Some(search) = &config.search {
-        let found = search.method.search_once(config.listen, config.secret()).await;
-        seeds.extend(found.map_err(|error| ServeError::Bind {
-            option: "node-listen",
-            address: config.listen,
-            error,
-            holder: None,
-        })?);
-    }
-    Ok(seeds)
+    let bind_error =
+        |error| ServeError::Bind { option: "node-listen", address: config.listen, error, holder: None };
+    config.find_hosts(config.secret()).await.map_err(bind_error)
 }
 
 /// Obtains the cluster secret and the bundle from a running sibling, or else in exchange for the
