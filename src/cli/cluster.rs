@@ -104,7 +104,7 @@ pub(super) fn render_backfills(status: &ClusterStatus) -> String {
 pub(super) fn redundancy(status: &ClusterStatus) -> String {
     let drives = status.count_drives(|drive| !matches!(drive.state, DriveRole::Witness | DriveRole::Removed));
     let mut text = render_redundancy(&status.settings, drives, &status.failures_tolerated);
-    if status.drives.len() == 2 {
+    if status.drives.len() == 2 && !status.settings.is_pair {
         let needed = match status.voters[..] {
             [voter] => describe_drive(&status.names(), voter),
             _ => "either drive".to_owned(),

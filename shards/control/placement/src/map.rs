@@ -301,7 +301,8 @@ pub enum MapError {
     #[error(
         "this drive id belongs to another data directory; start the host with the original directory. If that is lost, \
          empty this directory, start with a new id (see `stria cluster token`), and remove the old id with \
-         `stria cluster remove-node`. If this is a new host with a name, the name stands for an id that is taken; choose another"
+         `stria cluster remove-node`; a pair needs `stria cluster recover` on its other host first. If this is a \
+         new host with a name, the name stands for an id that is taken; choose another"
     )]
     DifferentStore,
     /// The cluster has seen a later incarnation of the drive.
