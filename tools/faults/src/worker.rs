@@ -96,12 +96,13 @@ impl Worker {
         self.journal.present()
     }
 
-    /// Sends random requests until `stop` is set or the connection breaks.
+    /// Sends random requests until `stop` is set or the connection breaks. The caller may kill the
+    /// server once it has set `stop`, but the last request must not time out.
     pub fn load(&mut self, client: &mut Client, stop: &AtomicBool) -> Findings {
         let mut findings = Findings::default();
         while !stop.load(Ordering::SeqCst) {
             if let Err(error) = self.step(client, &mut findings) {
-                if !stop.load(Ordering::SeqCst) {
+                if !stop.load(Ordering::SeqCst) || error.kind() == io::ErrorKind::TimedOut {
                     findings.wrong.push(format!("worker {}: {error} while the server ran", self.number));
                 }
                 break;
