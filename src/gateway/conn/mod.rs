@@ -101,6 +101,10 @@ pub trait Handler: Copy + Send + 'static {
     /// a metadata lease.
     fn is_health_check(state: &CoreState, head: &Head) -> bool;
 
+    /// Whether the request asks for the server's admin port. It needs no metadata lease, because
+    /// commands must find that port when the server has no quorum.
+    fn is_greeting(state: &CoreState, head: &Head) -> bool;
+
     /// Handles one request. Sets `operation` as soon as it is known, for metrics and logs.
     fn handle(
         self,
@@ -255,7 +259,10 @@ async fn respond<H: Handler>(
     is_late: bool,
 ) -> Next {
     let error = match head {
-        Ok(head) if H::is_health_check(state, head) || !is_late && may_serve(state, head).await => {
+        Ok(head)
+            if H::is_health_check(state, head)
+                || !is_late && (H::is_greeting(state, head) || may_serve(state, head).await) =>
+        {
             let id = state.env.random();
             return with_request_id(id, pin!(serve_request(handler, state, input, head, id))).await;
         }

@@ -92,6 +92,10 @@ impl Handler for S3Handler {
         health::is_health_check(state, head)
     }
 
+    fn is_greeting(state: &CoreState, head: &Head) -> bool {
+        head.path() == b"/-/v1/hello" && !health::is_key(state, head)
+    }
+
     async fn handle(
         self,
         state: &Rc<CoreState>,

@@ -71,5 +71,7 @@ fn a_server_that_starts_without_a_quorum_serves_reads_on_command() {
     expect_only_reads(&server);
     server.run(&["cluster", "read-only", "off"]).expect("it is reversible");
     get("/kept/0").send_once_to(server.ports.s3).expect(503);
+    // Commands find the admin port by this request.
+    get("/-/v1/hello").send_once_to(server.ports.s3).expect(200);
     expect_recovery_after_return(&server);
 }
