@@ -180,7 +180,8 @@ fn reset_voters(
     }
     if newest.is_quorum(&able_to_vote) {
         return Err(
-            "the surviving drives still have a Raft quorum\nhint: start the server, and run the command again"
+            "the surviving drives still have a Raft quorum\nhint: start the server, and run the command again; if it waits for \
+             the clocks of the lost hosts, run `stria cluster read-only on` first"
                 .into(),
         );
     }

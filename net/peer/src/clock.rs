@@ -14,7 +14,7 @@ use std::{
 use stria_placement::DriveId;
 use stria_supervisor::{
     MonoTime, Peers,
-    clock::{ClockOffset, TOLERANCE_MS, drive_clocks, majority_clock},
+    clock::{ClockOffset, TOLERANCE_MS, drive_clocks, majority_clock, quorum_clock},
 };
 
 use crate::port::AttachedDrives;
@@ -100,7 +100,10 @@ impl ClockMonitor {
         let time = drive.connections.with_table(|table| {
             let clocks = drive_clocks(&table.peers, *id, local_ms(), mono_now());
             let of_running_drive = || table.peers.values().find_map(|peer| peer.cluster_time);
-            majority_clock(&clocks, &voters, &map).or_else(cluster_offset).or_else(of_running_drive)
+            majority_clock(&clocks, &voters, &map)
+                .or_else(cluster_offset)
+                .or_else(of_running_drive)
+                .or_else(|| quorum_clock(&clocks, &voters, &map))
         });
         let Some(time) = time else { return };
         CLUSTER_TIME.store(time.0, Relaxed);

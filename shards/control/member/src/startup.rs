@@ -97,7 +97,8 @@ pub async fn join(starting: &StartingDrive, local: &MemberDrive) -> Result<(), B
         poller
             .wait(|| {
                 tracing::warn!(
-                    "waiting for the clocks of a majority of the hosts to agree; synchronize them with NTP"
+                    "waiting for the clocks of a majority of the hosts to agree; start the missing hosts, and \
+                     synchronize all with NTP. If they are lost, run `stria cluster read-only on` on each survivor"
                 )
             })
             .await;

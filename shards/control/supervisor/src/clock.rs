@@ -7,9 +7,9 @@
 //!
 //! A host keeps that time as an offset from its monotonic clock, so a jump of the local wall clock
 //! does not affect it. While there is no majority, the last offset stays in force. A starting host
-//! without a majority adopts the cluster time of a running host, or else waits. The supervisor
-//! marks the drives of a host with a wrong clock in the cluster map, which moves their primaries to
-//! other drives.
+//! without a majority adopts the cluster time of a running host, or else the [`quorum_clock`], or
+//! else waits. The supervisor marks the drives of a host with a wrong clock in the cluster map,
+//! which moves their primaries to other drives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,6 +78,24 @@ pub fn majority_clock(
     agreed.get(agreed.len().checked_sub(1)? / 2).copied()
 }
 
+/// Returns the clock on which all reachable voters agree, if they are a Raft quorum on at least two
+/// hosts. Such hosts may be no majority, as two of four are, but must be able to restart. One wrong
+/// clock is still never believed.
+#[must_use]
+pub fn quorum_clock(
+    clocks: &BTreeMap<DriveId, ClockOffset>,
+    voters: &BTreeSet<DriveId>,
+    map: &ClusterMap,
+) -> Option<ClockOffset> {
+    let reachable = BTreeSet::from_iter(voters.iter().copied().filter(|id| clocks.contains_key(id)));
+    let domains = FailureDomains::at(map, DomainLevel::Host);
+    let registered = reachable.iter().filter(|id| map.drives.contains_key(id));
+    let hosts = BTreeSet::from_iter(registered.map(|id| domains.domain(*id)));
+    let votes = || reachable.iter().map(|id| clocks[id]);
+    let (earliest, latest) = (votes().min()?, votes().max()?);
+    (2 * reachable.len() > voters.len() && hosts.len() >= 2 && earliest.is_near(latest)).then_some(earliest)
+}
+
 /// Returns the change that sets or clears a drive's wrong-clock flag. The flag is cleared only at
 /// half the tolerance, so that a clock near the limit does not move primaries back and forth.
 pub(crate) fn wrong_clock_flag_change(
@@ -111,17 +129,35 @@ mod tests {
         assert_eq!(of(&[(1, 0), (3, DAY), (4, DAY)]), None, "drive 4 is not a voter");
     }
 
-    #[test]
-    fn the_voters_of_one_host_have_one_vote() {
+    /// Returns a map with one drive for each letter, which names its host.
+    fn map_of(hosts: &str) -> ClusterMap {
         use stria_placement::{Drive, Location};
         let drive = |host: char| Drive {
             location: Location { host: host.into(), ..Location::default() },
             ..Drive::default()
         };
-        let map = ClusterMap {
-            drives: (1..).map(DriveId).zip("aaabc".chars().map(drive)).collect(),
+        ClusterMap {
+            drives: (1..).map(DriveId).zip(hosts.chars().map(drive)).collect(),
             ..ClusterMap::default()
+        }
+    }
+
+    #[test]
+    fn a_quorum_has_a_clock_if_it_spans_hosts_that_agree() {
+        let of = |hosts: &str, clocks: &[i64]| {
+            let clocks = (1..).map(DriveId).zip(clocks.iter().copied().map(ClockOffset)).collect();
+            let map = map_of(hosts);
+            quorum_clock(&clocks, &map.drives.keys().copied().collect(), &map)
         };
+        assert_eq!(of("aabbccd", &[0, 0, 5, 5]), Some(ClockOffset(0)));
+        assert_eq!(of("aabbccd", &[0, 0, 60_000, 60_000]), None, "one of the two is wrong");
+        assert_eq!(of("aabbccd", &[0, 0, 5]), None, "they are no quorum");
+        assert_eq!(of("aab", &[0, 0]), None, "nothing confirms the clock");
+    }
+
+    #[test]
+    fn the_voters_of_one_host_have_one_vote() {
+        let map = map_of("aaabc");
         let clocks = (1..).map(DriveId).zip([60_000, 60_000, 60_000, 0, 0].map(ClockOffset)).collect();
         assert_eq!(
             majority_clock(&clocks, &map.drives.keys().copied().collect(), &map),
