@@ -175,7 +175,7 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
             let _ = write!(text, ", {} degraded", print_size(status.degraded_bytes.min(total)));
         }
         let _ = match margin {
-            ..0 if status.unreadable_bodies > 0 => writeln!(
+            ..0 => writeln!(
                 text,
                 "\nwarning: {} UNREADABLE\nhint: list them with `stria cluster damage`",
                 counted(status.unreadable_bodies, "object or part is", "objects or parts are")

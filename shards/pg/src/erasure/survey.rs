@@ -218,10 +218,17 @@ impl<E: Env> ErasureMaintenance<E> {
         let mut stats = ErasureStats::default();
         for body in &bodies {
             let assessment = self.assess(body, &damaged);
-            stats.merge(&body.stats(&assessment));
+            let mut of_body = body.stats(&assessment);
             if assessment.margin < 0 {
-                stats.unreadable_bodies += self.count_live(walk, body).await?;
+                of_body.unreadable_bodies = self.count_live(walk, body).await?;
+                if of_body.unreadable_bodies == 0 {
+                    // No object needs this pack, which only waits for the reaper.
+                    stats.packed_bytes += of_body.packed_bytes;
+                    stats.dead_bytes += of_body.dead_bytes;
+                    continue;
+                }
             }
+            stats.merge(&of_body);
             self.note_findings(walk, body, &assessment);
             slice.step(env).await;
         }
@@ -464,12 +471,10 @@ impl<E: Env> ErasureMaintenance<E> {
         if assessment.margin < 0 {
             unreadable
                 .extend((unreadable.len() < ErasureReport::UNREADABLE_MAX).then_some(body.locator.body));
-            // The operator replaces these objects now. A recovered PG reaps nothing, which would
-            // otherwise cause the next survey.
-            walk.needs_another_look |= self.shard.map().is_recovered(walk.pg);
         }
-        // A holder may stay down for too long, or a full one may get space again.
-        walk.needs_another_look |= assessment.margin == 0 || assessment.unplaced > 0;
+        // A holder may stay down for too long, or a full one may get space again. The operator may
+        // replace an unreadable object.
+        walk.needs_another_look |= assessment.margin <= 0 || assessment.unplaced > 0;
     }
 
     /// Finds the objects that `bodies` belong to.

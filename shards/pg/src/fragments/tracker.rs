@@ -348,9 +348,8 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
         self.update(pg, |state| {
             state.tally.stats.packed_bytes = state.tally.stats.packed_bytes.saturating_sub(bytes);
             state.tally.stats.dead_bytes += bytes;
-            // A running survey may have counted the pack already, and an unreadable one counts as
-            // its members.
-            state.is_stale |= state.survey.is_some() || state.tally.stats.unreadable_bodies > 0;
+            // A running survey may have counted the pack already.
+            state.is_stale |= state.survey.is_some();
         });
     }
 }

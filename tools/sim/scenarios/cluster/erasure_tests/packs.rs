@@ -113,6 +113,9 @@ fn an_unreadable_pack_counts_as_its_members_that_are_not_deleted() {
         outsiders(&cluster).into_iter().for_each(|drive| cluster.kill(drive, true));
         sleep(&cluster, 60 * SECOND_NS).await;
         assert_eq!(stats(&cluster).unreadable_bodies, 11);
+        delete_objects(&cluster, 1..12).await;
+        sleep(&cluster, 30 * SECOND_NS).await;
+        assert_eq!((stats(&cluster).unreadable_bodies, stats(&cluster).degraded_bytes), (0, 0));
     });
 }
 
