@@ -209,11 +209,12 @@ fn sync_problem(status: &ClusterStatus) -> Option<Problem> {
         "a drive that stays in the cluster catches up by itself once it is up and as fast as the others"
     };
     let names = Vec::from_iter(drives.map(DriveStatus::describe)).join(", ");
+    let culprits = if names.is_empty() { names } else { format!("; out of sync: {names}") };
     (status.records_at_risk > 0).then(|| {
         let count = status.records_at_risk;
         Problem::new(
             format!(
-                "at least {} less redundancy than configured; out of sync: {names}",
+                "at least {} less redundancy than configured{culprits}",
                 counted(count, "log record has", "log records have")
             ),
             remedy,
