@@ -4,6 +4,7 @@ use std::path::Path;
 
 use stria_api::{client, cluster::ObjectPlacement};
 use stria_harness::{
+    cluster::{Cluster, HostAddress},
     drives::DriveServer,
     hosts::{Hosts, cluster, drive_status},
     server::{Ports, refused_with, stria_command},
@@ -135,4 +136,26 @@ fn survivors_follow_a_reset_of_the_voters_and_lost_hosts_cannot_return() {
     wait_for("a frozen ledger", || sign().filter(|error| error.contains("LedgerFrozen")));
     let output = refused_with(&lost_data, &hosts.flags(2));
     assert!(output.contains("recovered without this drive") || output.contains("was removed"), "{output}");
+}
+
+#[test]
+#[ignore = "slow: faults of a cluster"]
+fn two_of_four_hosts_restart_if_they_have_most_voters() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let setup = Setup { drive_count: 2, ..server::setup_in(Topology::Drives, folder.path()) };
+    let mut hosts = Cluster::new(setup, &["--pg-count=8".to_owned()], must(HostAddress::on_loopback(4)));
+    must(hosts.form());
+    let has_two_voters = |voters: &[u16], nth: usize| {
+        voters.iter().filter(|id| usize::from(**id % 256) == nth + 1).count() == 2
+    };
+    let survivors = wait_for("seven voters", || {
+        let voters = hosts.status(0).ok().filter(|status| status.voters.len() == 7)?.voters;
+        Some(Vec::from_iter((0..4).filter(|nth| has_two_voters(&voters, *nth)).take(2)))
+    });
+    assert_eq!(survivors.len(), 2);
+    // The survivors must know of the last change of the voters.
+    wait_for("a change", || hosts.command(0, &["pause"]).ok());
+    (0..4).for_each(|nth| must(hosts.kill(nth)));
+    survivors.iter().for_each(|nth| must(hosts.start(*nth)));
+    wait_for("a plan", || hosts.command(survivors[0], &["recover"]).ok());
 }
