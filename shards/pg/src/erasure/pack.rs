@@ -21,7 +21,9 @@ use stria_engine::{
 use stria_env::{Env, TimeSlice, sync::join_all};
 use stria_erasure::CELL_ALIGNMENT;
 use stria_placement::{ClusterMap, ErasureProfile, Fullness, highest_fullness, space_of, target_replicas};
-use stria_store::{BlockChecksums, CodedBody, PACK_MEMBERS_MAX, PackMember, RowView, SpaceLevel, StoreError};
+use stria_store::{
+    BlockChecksums, CodedBody, PACK_MEMBERS_MAX, PackMember, RetiredMember, RowView, SpaceLevel, StoreError,
+};
 
 use super::{
     ErasureMaintenance,
@@ -161,12 +163,8 @@ async fn unreaped_members<E: Env>(
     pg: PgId,
 ) -> Result<BTreeMap<DataId, (BucketId, u64)>, EngineError> {
     let (mut by_pack, mut after) = (BTreeMap::new(), None);
-    loop {
-        let read = |row: RowView<'_>| Some((decode_retired(row).ok()??, row.hlc.wall_ms()));
-        let page = shard.engine.reserved_rows(pg, RowKind::Retired, after, read).await?;
-        let Some((last, _)) = page.last() else { return Ok(by_pack) };
-        after = Some(*last);
-        for (member, deleted_ms) in page.into_iter().filter_map(|(_, member)| member) {
+    while let Some(page) = next_retired_members(shard, pg, &mut after).await? {
+        for (member, deleted_ms) in page {
             let layout = shard.engine.layout(LayoutLocator { pg, body: member.pack }).await?;
             if let Some(Layout { bucket, .. }) = layout
                 && is_before_compaction(&shard.map(), bucket, deleted_ms)
@@ -176,6 +174,21 @@ async fn unreaped_members<E: Env>(
             }
         }
     }
+    Ok(by_pack)
+}
+
+/// Reads the page of retired rows behind `after`, and advances that. Returns the members of packs
+/// among them, each with the time of its deletion in milliseconds, or `None` after the last page.
+pub(super) async fn next_retired_members<E: Env>(
+    shard: &Shard<E>,
+    pg: PgId,
+    after: &mut Option<DataId>,
+) -> Result<Option<Vec<(RetiredMember, u64)>>, EngineError> {
+    let read = |row: RowView<'_>| Some((decode_retired(row).ok()??, row.hlc.wall_ms()));
+    let page = shard.engine.reserved_rows(pg, RowKind::Retired, *after, read).await?;
+    let Some((last, _)) = page.last() else { return Ok(None) };
+    *after = Some(*last);
+    Ok(Some(page.into_iter().filter_map(|(_, member)| member).collect()))
 }
 
 /// Returns the live bytes of the packs that one scan may rewrite, on a shard with `usage`.

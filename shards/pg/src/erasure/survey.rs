@@ -16,7 +16,6 @@ use stria_base::{DataId, PgId};
 use stria_engine::{
     EngineError, LayoutObserver,
     calls::LayoutLocator,
-    decode_retired,
     keys::RowKind,
     large_bodies::{BodyCursor, LargeBody},
     layout::{Fragment, FragmentSet, Layout, PendingSet},
@@ -26,7 +25,7 @@ use stria_erasure::Striping;
 use stria_placement::{ClusterMap, DriveId, DriveState, ErasureStats};
 use stria_store::retired_key;
 
-use super::{ErasureMaintenance, queue::BodyRange};
+use super::{ErasureMaintenance, pack::next_retired_members, queue::BodyRange};
 use crate::{
     fragments::{
         SurveyProgress, Tally, holder_of,
@@ -34,6 +33,7 @@ use crate::{
     },
     peering::Epoch,
     rpc::{ErasureReport, FragmentDamage, PeerShard, ProbeFragments, UnreadableObject},
+    shard::Shard,
     timeouts::{self, Clock},
 };
 
@@ -76,6 +76,26 @@ impl Walk {
             stalled: Duration::ZERO,
             retired_members: None,
         }
+    }
+
+    /// Returns the number of objects and parts that need `body`: one, or the members of a pack that
+    /// are not retired.
+    async fn count_live<E: Env>(&mut self, shard: &Shard<E>, body: &CodedLayout) -> Result<u64, EngineError> {
+        let Some(usage) = &body.layout.pack else { return Ok(1) };
+        // The retired rows of a recovered PG may be wrong.
+        if self.retired_members.is_none() && !shard.map().is_recovered(self.pg) {
+            let (packs, mut after) = (self.retired_members.insert(BTreeMap::new()), None);
+            let mut slice = TimeSlice::start(&shard.env);
+            while let Some(page) = next_retired_members(shard, self.pg, &mut after).await? {
+                for (member, _) in page {
+                    packs.entry(member.pack).or_default().push(member.number);
+                }
+                slice.step(&shard.env).await;
+            }
+        }
+        let retired = self.retired_members.as_ref().and_then(|packs| packs.get(&body.locator.body));
+        let is_live = |number: &u16| retired.is_none_or(|retired| !retired.contains(number));
+        Ok(usage.members().filter(is_live).count() as u64)
     }
 }
 
@@ -220,7 +240,7 @@ impl<E: Env> ErasureMaintenance<E> {
             let assessment = self.assess(body, &damaged);
             let mut of_body = body.stats(&assessment);
             if assessment.margin < 0 {
-                of_body.unreadable_bodies = self.count_live(walk, body).await?;
+                of_body.unreadable_bodies = walk.count_live(&self.shard, body).await?;
                 if of_body.unreadable_bodies == 0 {
                     // No object needs this pack, which only waits for the reaper.
                     stats.packed_bytes += of_body.packed_bytes;
@@ -234,37 +254,6 @@ impl<E: Env> ErasureMaintenance<E> {
         }
         self.plane.layouts.update(walk.pg, |state| state.on_surveyed(walk.after, &stats));
         Ok(None)
-    }
-
-    /// Returns the number of objects and parts that need `body`: one, or the members of a pack that
-    /// are not retired.
-    async fn count_live(&self, walk: &mut Walk, body: &CodedLayout) -> Result<u64, EngineError> {
-        let Some(usage) = &body.layout.pack else { return Ok(1) };
-        // The retired rows of a recovered PG may be wrong.
-        if walk.retired_members.is_none() && !self.shard.map().is_recovered(walk.pg) {
-            walk.retired_members = Some(self.retired_members(walk.pg).await?);
-        }
-        let retired = walk.retired_members.as_ref().and_then(|packs| packs.get(&body.locator.body));
-        let is_live = |number: &u16| retired.is_none_or(|retired| !retired.contains(number));
-        Ok(usage.members().filter(is_live).count() as u64)
-    }
-
-    async fn retired_members(&self, pg: PgId) -> Result<BTreeMap<DataId, Vec<u16>>, EngineError> {
-        let (mut packs, mut after) = (BTreeMap::<DataId, Vec<u16>>::new(), None);
-        let mut slice = TimeSlice::start(&self.shard.env);
-        loop {
-            let page = self
-                .shard
-                .engine
-                .reserved_rows(pg, RowKind::Retired, after, |row| decode_retired(row).ok()?);
-            let page = page.await?;
-            let Some((last, _)) = page.last() else { return Ok(packs) };
-            after = Some(*last);
-            for member in page.into_iter().filter_map(|(_, member)| member) {
-                packs.entry(member.pack).or_default().push(member.number);
-            }
-            slice.step(&self.shard.env).await;
-        }
     }
 
     /// Waits until the layouts that were accepted under an older cluster map are visible.
