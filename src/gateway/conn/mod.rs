@@ -101,9 +101,8 @@ pub trait Handler: Copy + Send + 'static {
     /// a metadata lease.
     fn is_health_check(state: &CoreState, head: &Head) -> bool;
 
-    /// Whether the request asks for the server's admin port. It needs no metadata lease, because
-    /// commands must find that port when the server has no quorum.
-    fn is_greeting(state: &CoreState, head: &Head) -> bool;
+    /// Whether a request that is no health check is served without a metadata lease.
+    fn is_served_without_lease(state: &CoreState, head: &Head) -> bool;
 
     /// Handles one request. Sets `operation` as soon as it is known, for metrics and logs.
     fn handle(
@@ -259,10 +258,7 @@ async fn respond<H: Handler>(
     is_late: bool,
 ) -> Next {
     let error = match head {
-        Ok(head)
-            if H::is_health_check(state, head)
-                || !is_late && (H::is_greeting(state, head) || may_serve(state, head).await) =>
-        {
+        Ok(head) if H::is_health_check(state, head) || !is_late && may_serve::<H>(state, head).await => {
             let id = state.env.random();
             return with_request_id(id, pin!(serve_request(handler, state, input, head, id))).await;
         }
@@ -290,9 +286,9 @@ fn is_head_request(input: &Input, head: &Result<Head, HeadReadError>) -> bool {
 
 /// Whether the core's metadata is recent enough for a request. A host without a quorum may still
 /// serve reads.
-async fn may_serve(state: &CoreState, head: &Head) -> bool {
+async fn may_serve<H: Handler>(state: &CoreState, head: &Head) -> bool {
     let lease = &state.shared.lease;
-    if lease.allows_writes() {
+    if lease.allows_writes() || H::is_served_without_lease(state, head) {
         return true;
     }
     let is_read = matches!(head.method(), Method::Get | Method::Head | Method::Options);

@@ -23,6 +23,7 @@ mod write_all;
 
 use std::{pin::Pin, rc::Rc};
 
+use stria_api::routes::{Call, Hello};
 use stria_base::Versioning;
 use stria_engine::keys::UploadId;
 use stria_env::LocalBoxFuture;
@@ -92,8 +93,9 @@ impl Handler for S3Handler {
         health::is_health_check(state, head)
     }
 
-    fn is_greeting(state: &CoreState, head: &Head) -> bool {
-        head.path() == b"/-/v1/hello" && !health::is_key(state, head)
+    fn is_served_without_lease(state: &CoreState, head: &Head) -> bool {
+        // Commands find the admin port through this route, also when the server has no quorum.
+        Hello::PATHS.iter().any(|path| path.as_bytes() == head.path()) && !health::is_key(state, head)
     }
 
     async fn handle(
