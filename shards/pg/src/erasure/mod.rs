@@ -207,6 +207,7 @@ impl<E: Env> ErasureMaintenance<E> {
                 self.track_primaries();
             }
             self.track_drives();
+            self.plane.layouts.expire_damage_reports();
             let now = self.shard.env.now();
             // A writer replicates a body if it cannot code it at the time.
             let convert_at = now + self.plane.fragments.options.get().conversion_age;

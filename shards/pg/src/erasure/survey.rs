@@ -189,6 +189,7 @@ impl<E: Env> ErasureMaintenance<E> {
                 state.audit_at = now + timeouts::ERASURE_AUDIT;
             }
             state.is_stale = false;
+            state.surveyed_from_seq = self.shard.store().last_record(pg);
             state.is_surveyed &= !state.verified.is_empty();
             // An event during the survey may ask for an earlier time than its end does.
             state.survey_at = Duration::MAX;
@@ -461,9 +462,8 @@ impl<E: Env> ErasureMaintenance<E> {
             unreadable
                 .extend((unreadable.len() < ErasureReport::UNREADABLE_MAX).then_some(body.locator.body));
         }
-        // A holder may stay down for too long, or a full one may get space again. The operator may
-        // replace an unreadable object.
-        walk.needs_another_look |= assessment.margin <= 0 || assessment.unplaced > 0;
+        // A holder may stay down for too long, or a full one may get space again.
+        walk.needs_another_look |= assessment.margin == 0 || assessment.unplaced > 0;
     }
 
     /// Finds the objects that `bodies` belong to.

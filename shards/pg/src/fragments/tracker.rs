@@ -63,6 +63,8 @@ pub(crate) struct PgLayouts {
     pub(crate) is_stale: bool,
     /// Whether a survey has ended since the last audit began or drives changed.
     pub(crate) is_surveyed: bool,
+    /// The PG's last record when the last survey began.
+    pub(crate) surveyed_from_seq: PgSeq,
     /// A stale PG is surveyed from this time on, and any PG from `audit_at` on.
     pub(crate) survey_at: Duration,
     pub(crate) audit_at: Duration,
@@ -197,6 +199,18 @@ impl<E: Env> LayoutTracker<E> {
         let is_due = |state: &PgLayouts| state.pack_from_seq <= last && convert_at < state.convert_at;
         if self.pgs.borrow().get(&pg).is_some_and(is_due) {
             self.update(pg, |state| state.convert_at = convert_at);
+        }
+    }
+
+    /// Marks the PGs with unreadable objects as stale if they have changed since their last survey,
+    /// because the operator may have deleted or replaced those objects.
+    pub(crate) fn expire_damage_reports(&self) {
+        if self.summary().stats.unreadable_bodies == 0 {
+            return;
+        }
+        for (pg, state) in self.pgs_mut().iter_mut() {
+            state.is_stale |= state.tally.stats.unreadable_bodies > 0
+                && state.surveyed_from_seq != self.shard.store().last_record(*pg);
         }
     }
 
