@@ -6,6 +6,7 @@ use stria_api::{client, cluster::ObjectPlacement};
 use stria_harness::{
     cluster::{Cluster, HostAddress},
     drives::DriveServer,
+    faults::ShiftedClock,
     hosts::{Hosts, cluster, drive_status},
     server::{Ports, refused_with, stria_command},
     *,
@@ -158,4 +159,20 @@ fn two_of_four_hosts_restart_if_they_have_most_voters() {
     (0..4).for_each(|nth| must(hosts.kill(nth)));
     survivors.iter().for_each(|nth| must(hosts.start(*nth)));
     wait_for("a plan", || hosts.command(survivors[0], &["recover"]).ok());
+
+    // If their clocks disagree, neither knows which is right, so they must not write.
+    let clock = ShiftedClock::new(folder.path());
+    clock.set(86_400);
+    for variable in &clock.wrapper()[1..] {
+        let (name, value) = variable.split_once('=').expect("a variable");
+        hosts.set_env(survivors[1], name, Some(value));
+    }
+    survivors.iter().for_each(|nth| must(hosts.kill(*nth)));
+    survivors.iter().for_each(|nth| must(hosts.start(*nth)));
+    for nth in &survivors {
+        wait_for("reads", || hosts.command(*nth, &["read-only", "on"]).ok());
+    }
+    wait_for("a plan", || hosts.command(survivors[0], &["recover"]).ok());
+    must(hosts.command(survivors[0], &["read-only", "off"]));
+    put("/refused", "").send_once_to(hosts.endpoints()[survivors[0]].port()).expect(503);
 }

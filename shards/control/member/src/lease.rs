@@ -17,6 +17,7 @@ use stria_meta::{
     Consensus, LeaseBasis,
     raft::{LEASE, may_hold_lease},
 };
+use stria_peer::clock;
 use stria_pg::DegradedReads;
 use stria_placement::{DriveId, HostId, flush_allowance};
 use stria_runtime::mono_ns;
@@ -92,10 +93,12 @@ impl MetadataLease {
     }
 
     /// Whether requests and jobs may write. They may not while the operator allows stale reads,
-    /// because a copy or a report would make such a read permanent.
+    /// because a copy or a report would make such a read permanent. A host that has started in that
+    /// mode may also lack the cluster time, on which object locks and lifecycle rules depend.
     #[must_use]
     pub fn allows_writes(&self) -> bool {
-        self.is_valid() && !self.0.read_only.is_on()
+        let has_clock = self.0.holder == LeaseHolder::Standalone || clock::is_known();
+        self.is_valid() && !self.0.read_only.is_on() && has_clock
     }
 
     /// Whether the lease is valid, or ended so recently that a request should wait for its renewal.

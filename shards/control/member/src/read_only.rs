@@ -17,6 +17,8 @@ use stria_placement::PairMode;
 pub struct QuorumStatus {
     /// Whether the host has a valid metadata lease.
     pub has_lease: bool,
+    /// Whether the clocks of enough hosts have agreed since this one started.
+    pub has_cluster_time: bool,
     /// Whether all PGs have a quorum.
     pub have_pgs_quorums: bool,
     /// Whether all drives of the cluster belong to this host.
@@ -61,7 +63,8 @@ impl ReadOnlySwitch {
 
     /// Records the host's quorums. It is called at least once a second.
     pub fn update(&self, status: QuorumStatus) {
-        let is_unneeded = status.has_lease && status.have_pgs_quorums && !status.lacks_voters;
+        let is_unneeded =
+            status.has_lease && status.has_cluster_time && status.have_pgs_quorums && !status.lacks_voters;
         self.0.is_unneeded.store(is_unneeded, Relaxed);
         self.0.lacks_voters.store(status.lacks_voters, Relaxed);
         self.0.has_had_lease.fetch_or(status.has_lease, Relaxed);

@@ -241,6 +241,7 @@ impl Host {
         if id.is_none() {
             read_only.update(QuorumStatus {
                 has_lease: true,
+                has_cluster_time: true,
                 have_pgs_quorums: true,
                 ..QuorumStatus::default()
             });
@@ -332,6 +333,7 @@ impl Host {
         let has_lease = clusters.clone().any(|cluster| cluster.lease.is_valid());
         self.read_only.update(QuorumStatus {
             has_lease,
+            has_cluster_time: stria_peer::clock::is_known(),
             have_pgs_quorums: map.pgs.iter().all(|mapping| map.has_quorum(mapping)),
             is_only_host,
             // A drive that is still starting votes too.
