@@ -24,7 +24,7 @@ pub use authenticate::{authenticate, authenticate_api_call, authenticate_form, a
 use stria_base::consistency::ReadConsistency;
 use stria_bucket::{
     Acl, AuthzRequest, Decision, Needs, Ownership, RequiredAccess,
-    authorize::{ExplainedDecision, explain, may},
+    authorize::{ExplainedDecision, depends_on_object_tags, explain, may},
 };
 use stria_engine::{
     EngineError,
@@ -235,7 +235,7 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
     if matches!(op, Op::PutObject | Op::CopyObject | Op::CompleteMultipartUpload)
         && matches!(request.head.get("if-none-match").map(Tags::parse), Some(Tags::List(_)))
     {
-        check(request, bucket, required_access::COMPARE, &Target::of(request))?;
+        check_comparison(request, bucket, &Target::of(request))?;
     }
     check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")
 }
@@ -455,7 +455,18 @@ pub fn check_deletes(
         target,
     )?;
     if conditions.compares_object() {
-        check(request, bucket, required_access::COMPARE, target)?;
+        check_comparison(request, bucket, target)?;
+    }
+    Ok(())
+}
+
+/// Checks that the caller may learn the ETag, the size and the time of the object in `target` from
+/// a condition. The object is not looked up, so where its tags might deny the read, the caller must
+/// also be allowed to list the key, which shows the same.
+fn check_comparison(request: &Request<'_>, bucket: &Bucket, target: &Target<'_>) -> Result<(), S3Error> {
+    check(request, bucket, required_access::COMPARE, target)?;
+    if depends_on_object_tags(request.principal(), &bucket.view()) {
+        check_listing(request, bucket, required_access::LIST, target.key)?;
     }
     Ok(())
 }

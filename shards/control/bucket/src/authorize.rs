@@ -130,15 +130,10 @@ pub fn explain(
     // An upload belongs to the bucket's owner; its access control list only says who started it.
     let list = if needs == Needs::Upload { None } else { object.flatten() };
     let verdict = policy.map_or(Verdict::NotApplicable, |policy| asking.verdict(policy, ask, list));
-    let references_object_keys = || {
-        let permissions = principal.and_then(|principal| principal.permissions.as_ref());
-        policy.is_some_and(Policy::references_object_keys)
-            || permissions.is_some_and(|permissions| permissions.reference_object_keys())
-    };
     if needs.is_about_object() && object.is_none() {
         let is_open = bucket.settings.ownership != Ownership::Enforced;
         let decision = match verdict {
-            _ if references_object_keys() => Decision::NeedsObjectAcl,
+            _ if depends_on_object_tags(principal, bucket) => Decision::NeedsObjectAcl,
             Verdict::Denied => Decision::Denied,
             verdict if !asking.is_permitted(ask, verdict) => Decision::Denied,
             // Uploads are begun by callers with a signature only.
@@ -161,6 +156,14 @@ pub fn explain(
         decision: if is_allowed { Decision::Allowed } else { Decision::Denied },
         relies_on_acl: is_allowed && verdict == Verdict::NotApplicable && asking.needs_acl(needs, list),
     }
+}
+
+/// Whether the bucket's policy, or one of `principal`, has a condition on a stored object's tags.
+#[must_use]
+pub fn depends_on_object_tags(principal: Option<&Principal>, bucket: &BucketView<'_>) -> bool {
+    let permissions = principal.and_then(|principal| principal.permissions.as_ref());
+    bucket.settings.policy.as_ref().is_some_and(Policy::references_object_keys)
+        || permissions.is_some_and(|permissions| permissions.reference_object_keys())
 }
 
 /// The verdict of `policy` on all actions of `ask`. The bucket need not have the policy yet.
