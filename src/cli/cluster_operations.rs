@@ -3,6 +3,7 @@
 
 use std::{
     fmt::Write,
+    sync::Once,
     time::{Duration, Instant},
 };
 
@@ -230,10 +231,9 @@ fn enable_stale_reads(target: &Target) -> Outcome {
     let report = command::<EnableStaleReads>(target, &[], &[])?;
     let (admin, deadline) = (target.admin()?, Instant::now() + START_TIMEOUT);
     let is_starting = || admin.send(&GetHealth::request(&[])).map(|it| it.json()["status"] == "starting");
-    if is_starting()? {
-        eprintln!("waiting for the host to open its drives");
-    }
+    let notice = Once::new();
     while is_starting()? {
+        notice.call_once(|| eprintln!("waiting for the host to open its drives"));
         if Instant::now() >= deadline {
             return Err("the mode is on, but the host serves no reads yet\n\
                 hint: its log says what it waits for, and `stria health` succeeds once it serves"

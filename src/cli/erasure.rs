@@ -131,7 +131,7 @@ pub fn render_damage(damage: &Damage) -> String {
         count => {
             let tables = damage_table("objects", damage, false)
                 + &damage_table("overwritten or deleted objects in the history", damage, true);
-            let hint = "hint: bring back their drives, or restore the objects from elsewhere";
+            let hint = "hint: if their drives are only down, bring them back; otherwise restore the objects from elsewhere";
             let unlisted = match (damage.objects.len() as u64) < count {
                 true => {
                     "note: the count also has parts, objects beyond the first 10,000, and until \

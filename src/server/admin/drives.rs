@@ -17,7 +17,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{AdminState, PortSettings, reply, text};
 
-pub(super) const RECOVERY_HINT: &str = "hint: name every drive with --drive, and bring back the drives and hosts that are down; `stria cluster read-only on` serves reads meanwhile; if one drive of a mirror is lost, run `stria drive replace` or `remove`; if too many drives are permanently lost, stop the server and run `stria cluster recover` with its options; if the drives were restored from copies, start every host with --from-copies and run `stria cluster recover --from-copies`";
+pub(super) const RECOVERY_HINT: &str = "\
+    hint: name every drive with --drive, and bring back the drives and hosts that are down\n\
+    hint: `stria cluster read-only on` serves reads meanwhile\n\
+    hint: if one drive of a mirror is lost, run `stria drive replace` or `remove`\n\
+    hint: if too many drives are permanently lost, stop the server and run `stria cluster recover` with its options\n\
+    hint: if the drives were restored from copies, start every host with --from-copies and run `stria cluster recover --from-copies`";
 
 /// A change of the drives of a host.
 #[derive(Clone, Copy, Debug)]

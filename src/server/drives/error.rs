@@ -17,7 +17,7 @@ pub enum DriveError {
     AllFailed,
     /// The cluster accepts none of the drives.
     #[error(
-        "the cluster has rejected every drive\nhint: the log above has the reason for each drive; if the drives are snapshots or copies, start every host with --from-copies"
+        "the cluster has rejected every drive\nhint: the log above has the reason for each drive\nhint: only if the whole cluster was restored from snapshots or copies, start every host with --from-copies"
     )]
     AllRejected,
     /// `--from-copies` is given, but no drive has a store.

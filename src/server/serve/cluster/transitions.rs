@@ -9,7 +9,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use stria_api::{cluster::DriveRole, operations::ClusterSettings};
 use stria_meta::Consensus;
-use stria_placement::{ClusterMap, Drive, DriveId, DriveName, DriveSpace, HostExclusion, SyncState};
+use stria_placement::{
+    ClusterMap, Drive, DriveId, DriveName, DriveSpace, DriveState, HostExclusion, SyncState,
+};
 use stria_supervisor::RaftStatus;
 use tokio::sync::Mutex;
 use tracing::{Level, field::display, info, warn};
@@ -48,7 +50,8 @@ pub(super) async fn log_transitions(cluster: ClusterHandle, logger: Arc<Mutex<()
 fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
     if !before.has_mappings() {
         if after.has_mappings() {
-            info!(drives = after.drives.len(), pgs = after.pgs.len(), "the cluster is formed");
+            let drives = after.drives.values().filter(|drive| drive.state != DriveState::Removed).count();
+            info!(drives, pgs = after.pgs.len(), "the cluster is formed");
         }
         return;
     }
