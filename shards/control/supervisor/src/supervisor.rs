@@ -698,7 +698,7 @@ fn exit_reason(local: DriveId, observed: &Observations<'_>) -> Option<ExitReason
 fn address_correction(map: &ClusterMap, local: DriveId, external: Option<SocketAddr>) -> Option<MapChange> {
     let (drive, external) = (map.drives.get(&local)?, external?);
     let registered: SocketAddr = drive.address.parse().ok()?;
-    let is_better = registered != external && !external.ip().is_loopback();
+    let is_better = registered != external && (registered.ip().is_loopback() || !external.ip().is_loopback());
     is_better
         .then(|| MapChange::RegisterDrive(local, Drive { address: external.to_string(), ..drive.clone() }))
 }

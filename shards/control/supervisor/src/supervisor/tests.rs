@@ -560,6 +560,8 @@ fn a_loopback_or_former_address_is_replaced_with_the_external_one() {
     }
     assert_eq!(correct("10.0.0.1:7000", "10.0.0.1:7000"), None);
     assert_eq!(correct("10.0.0.1:7000", "127.0.0.1:7000"), None);
+    let moved = MapChange::RegisterDrive(LEADER, at("127.0.0.2:7000"));
+    assert_eq!(correct("127.0.0.1:7000", "127.0.0.2:7000"), Some(moved));
 }
 
 #[test]
