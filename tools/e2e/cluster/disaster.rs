@@ -162,7 +162,7 @@ fn two_of_four_hosts_restart_if_they_have_most_voters() {
 
     // If their clocks disagree, neither knows which is right, so they must not write.
     let clock = ShiftedClock::new(folder.path());
-    clock.set(86_400);
+    clock.set(60);
     for variable in &clock.wrapper()[1..] {
         let (name, value) = variable.split_once('=').expect("a variable");
         hosts.set_env(survivors[1], name, Some(value));
