@@ -26,7 +26,7 @@ pub enum RecoverError {
     Alive(String),
     /// A drive is neither reachable nor declared lost. Holds the description of the drive.
     #[error(
-        "{0} does not respond\nhint: start its host, or add the drive to --lost if it is permanently lost"
+        "{0} does not respond\nhint: start its host, or see its log if it is still starting; if the drive is permanently lost, add it to --lost"
     )]
     Unreachable(String),
     /// No drive is left that could store a PG.
