@@ -135,10 +135,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
 
     lost.extend(subject.destroy(&[2, 3])?);
     let lost = format!("--lost={}", lost.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
-    print!(
-        "{}",
-        wait_for("recovery", || subject.setup.run(&["cluster", "recover", &lost, "--accept-loss"]).ok())?
-    );
+    let recovery =
+        wait_for("recovery", || subject.setup.run(&["cluster", "recover", &lost, "--accept-loss"]).ok())?;
+    print!("{recovery}");
     subject.verify("4 destroyed", &keys)?;
 
     subject.setup.run(&["cluster", "set", "rebalance-rate", &REBUILD_RATE.to_string()])?;
@@ -150,7 +149,10 @@ pub fn run(options: &Options) -> io::Result<bool> {
     );
     subject.setup.run(&["cluster", "set", "rebalance-rate", "auto"])?;
     subject.rebuild(&[2, 3], 4)?;
-    subject.setup.run(&["cluster", "recover", "--resume"])?;
+    // The PGs may have replaced the first two drives in time to keep their quorums.
+    if recovery.contains("--resume") {
+        subject.setup.run(&["cluster", "recover", "--resume"])?;
+    }
     subject.verify("rebuilt", &keys)?;
     server.stop()?;
     fs::remove_dir_all(&home)?;
