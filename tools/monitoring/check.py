@@ -14,7 +14,6 @@ import itertools
 import json
 import os
 import re
-import resource
 import shutil
 import signal
 import struct
@@ -96,11 +95,9 @@ class Server:
     def start(self):
         command = [STRIA, "serve", f"--listen={self.host}:19600", f"--admin-listen={self.host}:19601", "--cores=1"]
         env = os.environ | self.env | {"STRIA_ROOT_ACCESS_KEY": KEY, "STRIA_ROOT_SECRET_KEY": SECRET}
-        # Its messages pass through a pipe, which a limit on the size of its files does not affect.
-        self.process = subprocess.Popen(command + ["--pin=false", "--pg-count=8"] + self.flags, env=env,
-                                        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, restore_signals=False)
         with open(self.folder / "log", "ab") as log:
-            subprocess.Popen(["cat"], stdin=self.process.stdout, stdout=log)
+            self.process = subprocess.Popen(command + ["--pin=false", "--pg-count=8"] + self.flags, env=env,
+                                            stdout=log, stderr=subprocess.STDOUT)
 
     def kill(self):
         self.process.kill()
@@ -199,8 +196,20 @@ class Scenario:
         self.expect("healthy", lasting_s=40)
 
 
+def mount(scenario, *arguments):
+    """Mounts a file system until the scenario ends, and returns its directory."""
+    folder = scenario.folder / "disk"
+    folder.mkdir()
+    subprocess.run(["mount", *arguments, folder], check=True)
+    scenario.cleanup.callback(subprocess.run, ["umount", "--lazy", folder])
+    return folder
+
+
 def server(scenario):
-    one = Server(scenario, "--bucket-metrics=true", f"--audit-log={scenario.folder}/audit")
+    image = scenario.folder / "image"
+    subprocess.run(["mkfs.ext4", "-q", image, "4G"], check=True, stdout=subprocess.DEVNULL)
+    data = mount(scenario, "-o", "loop", image) / "data"
+    one = Server(scenario, "--bucket-metrics=true", f"--audit-log={scenario.folder}/audit", data=data)
     scenario.begin()
     one.run("quota set docs --objects 10 --bytes 1G")
     scenario.repeat(lambda: one.put("hot") and one.s3.get_object(Bucket="docs", Key="hot")["Body"].read())
@@ -231,16 +240,14 @@ def server(scenario):
     one.run(f"scrub --deep --data {one.data} --admin-listen {one.host}:19601")
     scenario.expect("damaged body", "Corruption ServerErrors")
     stop()
-    resource.prlimit(one.process.pid, resource.RLIMIT_FSIZE, (1, 1))
+    # ext4 refuses writes to an immutable file even if it is already open.
+    subprocess.run(["chattr", "+i", data / "volumes/0000"], check=True)
     scenario.expect("writes fail", "DriveDown WriteErrors", allowed="Corruption ServerErrors Throttling")
 
 
 def capacity(scenario):
-    mount = scenario.folder / "disk"
-    mount.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1G", "tmpfs", mount], check=True)
-    scenario.cleanup.callback(subprocess.run, ["umount", "--lazy", mount])
-    one, numbers = Server(scenario, data=mount / "data"), itertools.count()
+    disk = mount(scenario, "-t", "tmpfs", "-o", "size=1G", "tmpfs")
+    one, numbers = Server(scenario, data=disk / "data"), itertools.count()
     scenario.begin()
     ratio = lambda: float(api("query", query=f'stria:volume_free_ratio{{job="{scenario.job}"}}')["result"][0]["value"][1])
 
