@@ -5,8 +5,9 @@
 //! compare-and-set. Tiers, keys and the cluster's metadata are behind a small trait for each
 //! service, so the simulator runs the code that ships.
 //!
-//! The decoders of what tiers and other stores return are here too ([`frames`], [`replica`]), and
-//! so is the runner of notifications and replication jobs ([`outbox`]).
+//! The decoders of what tiers and other stores return are here too ([`frames`],
+//! [`bucket_replication`]), and so is the runner of notifications and replication jobs
+//! ([`outbox`]).
 //!
 //! Invariant: nothing is deleted on the evidence of a scan that has not run to its end.
 

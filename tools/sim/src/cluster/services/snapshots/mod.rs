@@ -2,7 +2,7 @@
 //! failing cluster. Meanwhile clients write, rules expire versions, bodies are packed and tiered,
 //! and keys are rotated. Each drive gets the metadata late.
 //!
-//! Every snapshot must equal the [oracle] at one instant of its creation, and never change. One
+//! Every snapshot must equal the oracle at one instant of its creation, and never change. One
 //! client writes the keys 1, 2, 3..., of which each snapshot must have a gapless prefix. In the end
 //! everything is deleted, and no row, fragment or segment may remain.
 
