@@ -24,8 +24,8 @@ async fn fill(cluster: &Rc<SimCluster>) {
 /// replicas. That limit also kept it from taking as much data as its predecessor had.
 #[test]
 fn an_equal_drive_restores_the_redundancy_of_a_full_cluster() {
-    // The second seed leaves more data to rebuild than that limit allows.
-    [2, 3].into_iter().for_each(replace_the_fullest_drive);
+    // Both seeds leave more data to rebuild than that limit allows.
+    [4, 6].into_iter().for_each(replace_the_fullest_drive);
 }
 
 fn replace_the_fullest_drive(seed: u64) {
@@ -47,8 +47,9 @@ fn replace_the_fullest_drive(seed: u64) {
         let map = cluster.map.borrow().clone();
         assert!(map.pgs.iter().all(|mapping| !mapping.acting.contains(&old)), "{}", cluster.describe());
         let after = stats(&cluster);
-        // Writes in flight may have taken the predecessor beyond the limit at which rebuilds stop.
-        let is_full = map.drives[&DriveId(5)].space.fullness == Fullness::Full;
+        // Equal drives refuse writes at slightly different levels, so the last bodies may not fit.
+        let used = |drive: u16| cluster.routers(drive)[0].engine().store().space_usage().used_bytes;
+        let is_full = (1..=4).filter(|drive| *drive != old.0).any(|drive| used(5) >= used(drive));
         assert!(after.degraded_bytes <= degraded_before || is_full, "{after:?} after {degraded_before}");
     };
     world.run(test).expect("it ends");
