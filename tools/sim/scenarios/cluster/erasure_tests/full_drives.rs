@@ -47,10 +47,7 @@ fn replace_the_fullest_drive(seed: u64) {
         let map = cluster.map.borrow().clone();
         assert!(map.pgs.iter().all(|mapping| !mapping.acting.contains(&old)), "{}", cluster.describe());
         let after = stats(&cluster);
-        // Equal drives refuse writes at slightly different levels, so the last bodies may not fit.
-        let used = |drive: u16| cluster.routers(drive)[0].engine().store().space_usage().used_bytes;
-        let is_full = (1..=4).filter(|drive| *drive != old.0).any(|drive| used(5) >= used(drive));
-        assert!(after.degraded_bytes <= degraded_before || is_full, "{after:?} after {degraded_before}");
+        assert!(after.degraded_bytes <= degraded_before, "{after:?} after {degraded_before}");
     };
     world.run(test).expect("it ends");
     world.kill_all();
