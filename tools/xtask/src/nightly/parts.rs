@@ -709,10 +709,7 @@ fn benchmark() -> bool {
     if baseline.exists() {
         script.arg("--baseline").arg(&baseline).env("TOLERANCE", "20");
     } else {
-        stria_harness::skip::report(
-            "benchmark comparison",
-            format!("no earlier build at {}", baseline.display()),
-        );
+        stria_harness::skip::report("benchmark comparison", "no earlier build");
     }
     succeeds(&mut script) && fs::copy(current, baseline).is_ok()
 }
