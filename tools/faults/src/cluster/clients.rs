@@ -7,14 +7,14 @@
 use std::{
     cell::Cell,
     collections::BTreeMap,
-    io,
+    fmt, io,
     net::SocketAddr,
     sync::{
         Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use stria_bench::Random;
@@ -42,8 +42,8 @@ const SMALL: usize = 7;
 /// another key. The others retry until they succeed, as most SDKs do, so they all end up waiting
 /// for the same few PGs when a host dies.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
-/// A call that takes longer is reported with all its attempts.
-const LONG_NS: u64 = 15_000_000_000;
+/// The default of [`Record::long_call`].
+const LONG_CALL: Duration = Duration::from_secs(15);
 /// Attempts that fail sooner are not reported, because a dead host causes many of them.
 const SOON_NS: u64 = 500_000_000;
 /// Pause of a client after an error.
@@ -82,6 +82,8 @@ pub struct History {
 pub struct Record {
     /// Sizes of the bodies that clients write, in bytes.
     sizes: &'static [usize],
+    /// A call that takes longer is reported with all its attempts.
+    long_call: Duration,
     since: Instant,
     history: Mutex<History>,
     /// When each client under load began its present call, by its seed.
@@ -93,7 +95,14 @@ impl Record {
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let sizes = if options.has_small_objects { &SIZES[..SMALL] } else { &SIZES };
-        Self { sizes, since: Instant::now(), history: Mutex::default(), calls_begun: Mutex::default() }
+        let (history, calls_begun) = Default::default();
+        Self { sizes, long_call: LONG_CALL, since: Instant::now(), history, calls_begun }
+    }
+
+    /// Makes the record describe every call that takes `long_call` or more.
+    #[must_use]
+    pub fn with_long_call(self, long_call: Duration) -> Self {
+        Self { long_call, ..self }
     }
 
     /// Nanoseconds since the record began.
@@ -205,7 +214,8 @@ impl<'a> Caller<'a> {
                 self.record.history().keys.entry(key.to_owned()).or_default().push(operation);
             }
             if is_done {
-                let wait = self.answered(key, first, ended);
+                let size = bytes.unwrap_or(0);
+                let wait = self.answered(format_args!("{method} {key} ({size} bytes)"), first, ended);
                 self.record.history().writes.push(wait);
                 return;
             }
@@ -230,7 +240,7 @@ impl<'a> Caller<'a> {
                     continue;
                 }
             };
-            let wait = self.answered(key, first, ended);
+            let wait = self.answered(format_args!("GET {key}"), first, ended);
             let mut history = self.record.history();
             let operation = Operation { begun, ended: Some(ended), call: Call::Read(held) };
             history.keys.entry(key.to_owned()).or_default().push(operation);
@@ -251,11 +261,13 @@ impl<'a> Caller<'a> {
     }
 
     /// Returns the latency of a call that has finally succeeded.
-    fn answered(&mut self, key: &str, begun: u64, ended: u64) -> Wait {
-        if ended - begun >= LONG_NS {
-            let [from, to] = [begun, ended].map(|ns| ns as f64 / 1e9);
+    fn answered(&mut self, call: fmt::Arguments<'_>, begun: u64, ended: u64) -> Wait {
+        let took = Duration::from_nanos(ended - begun);
+        if took >= self.record.long_call {
+            let (from, host, failed) = (begun as f64 / 1e9, self.at + 1, self.failed());
+            let until = time_of_day();
             let text =
-                format!("{key} from {from:.1} to {to:.1} s, by host {} ({})", self.at + 1, self.failed());
+                format!("{call} took {took:.2?}, from {from:.1} s until {until}, by host {host} ({failed})");
             self.record.history().long.push(text);
         }
         Wait { begun, ended }
@@ -279,6 +291,13 @@ impl<'a> Caller<'a> {
         self.at = (self.at + 1) % self.hosts.len();
         thread::sleep(PAUSE);
     }
+}
+
+/// Returns the present time as in the logs of the hosts.
+fn time_of_day() -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let (hour, minute, second) = (now.as_secs() / 3_600 % 24, now.as_secs() / 60 % 60, now.as_secs() % 60);
+    format!("{hour:02}:{minute:02}:{second:02}.{:03}Z", now.subsec_millis())
 }
 
 fn is_no_key(response: &Response) -> bool {

@@ -54,15 +54,16 @@ impl Report {
     }
 }
 
-/// Forms the cluster and makes the bucket.
+/// Forms the cluster and makes the bucket. Returns the time until all hosts served.
 ///
 /// # Errors
 /// When a host does not start, or the bucket cannot be made.
-pub fn form(hosts: &mut Cluster, report: &mut Report) -> io::Result<()> {
+pub fn form(hosts: &mut Cluster, report: &mut Report) -> io::Result<Duration> {
     let took = hosts.form()?;
     report.line(&format!("formed        {:.1} s after the first start", took.as_secs_f64()));
     let made = Client::new(hosts.endpoints()[0]).request("PUT", &format!("/{BUCKET}"), b"")?;
-    ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))
+    ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
+    Ok(took)
 }
 
 /// Runs the clients while `work` runs.
@@ -131,7 +132,7 @@ pub fn check_histories(
     history.findings.add(found);
     history.findings.wrong.extend(stopped.err().map(|error| error.to_string()));
     check_all_keys(&mut history, settled, home)?;
-    for long in &history.long {
+    for long in history.long.iter().take(20) {
         report.line(&format!("long          {long}"));
     }
     let (writes, reads, findings) = (history.writes.len(), history.reads.len(), &history.findings);

@@ -36,6 +36,10 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// The pause between two metadata changes on a slow cluster.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(15);
+/// The target for the time from the first start until three hosts with one drive each serve.
+const FORMING_MAX: Duration = Duration::from_secs(5);
+/// A call that takes this long is described in the report.
+const LONG_CALL: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(100);
 
 type Part = fn(&Options, &Path) -> io::Result<bool>;
@@ -95,10 +99,14 @@ fn run_under_load(
     faults: impl FnOnce(&mut Cluster, &Record) -> io::Result<()>,
 ) -> io::Result<bool> {
     let (mut hosts, mut report) = (Cluster::of(setup), Report::default());
-    form(&mut hosts, &mut report)?;
+    let forming_time = form(&mut hosts, &mut report)?;
+    if setup.host_count > 1 && setup.drives_per_host == 1 {
+        compare(options, "time to form the cluster", forming_time, FORMING_MAX)?;
+    }
     prepare(&hosts)?;
     wait_until_settled(&hosts)?;
-    let record = Record::new(options);
+    wait_until_all_pgs_serve(&hosts)?;
+    let record = Record::new(options).with_long_call(LONG_CALL);
     let outcome = under_load(&mut hosts, &record, options.seed, |hosts| faults(hosts, &record));
     record.history().findings.wrong.extend(outcome.err().map(|error| error.to_string()));
     check_histories(&mut hosts, &record, &setup.data, &mut report)
@@ -132,6 +140,17 @@ fn wait_until_settled(hosts: &Cluster) -> io::Result<ClusterStatus> {
             && status.pgs_moving + status.pgs_misplaced + status.pgs_unavailable == 0
             && status.drives.iter().all(|drive| drive.primary_pgs > 0)
     })
+}
+
+/// Waits until every PG is active. The status of a new cluster does not show those that are still
+/// activating, but DeleteBucket needs a response from all.
+fn wait_until_all_pgs_serve(hosts: &Cluster) -> io::Result<()> {
+    let mut client = Client::new(hosts.endpoints()[0]).within(WAIT_MAX);
+    for method in ["PUT", "DELETE"] {
+        let response = client.request(method, "/all-pgs", b"")?;
+        ensure(response.is_success(), || format!("{method} of a bucket has failed: {}", response.status))?;
+    }
+    Ok(())
 }
 
 /// Runs `fault`, and returns the longest time that a call took which was in progress meanwhile. Its
