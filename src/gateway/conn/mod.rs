@@ -264,8 +264,11 @@ async fn respond<H: Handler>(
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
         Ok(_) => {
-            let text = if state.shared.lease.is_read_only() {
+            let lease = &state.shared.lease;
+            let text = if lease.is_read_only() {
                 "This server has no quorum, and is read-only."
+            } else if lease.is_valid() && lease.lacks_cluster_time() {
+                "The clocks of the hosts disagree. The operator should check the server log, and correct them."
             } else {
                 "This server reaches too few drives for a quorum. Try another host. The operator should check the network, and run `stria status`."
             };

@@ -174,5 +174,6 @@ fn two_of_four_hosts_restart_if_they_have_most_voters() {
     }
     wait_for("a plan", || hosts.command(survivors[0], &["recover"]).ok());
     must(hosts.command(survivors[0], &["read-only", "off"]));
-    put("/refused", "").send_once_to(hosts.endpoints()[survivors[0]].port()).expect(503);
+    let refusal = || put("/refused", "").send_once_to(hosts.endpoints()[survivors[0]].port()).expect(503);
+    wait_for("a refusal that names the cause", || refusal().text().contains("clocks").then_some(()));
 }

@@ -97,8 +97,13 @@ impl MetadataLease {
     /// mode may also lack the cluster time, on which object locks and lifecycle rules depend.
     #[must_use]
     pub fn allows_writes(&self) -> bool {
-        let has_clock = self.0.holder == LeaseHolder::Standalone || clock::is_known();
-        self.is_valid() && !self.0.read_only.is_on() && has_clock
+        self.is_valid() && !self.0.read_only.is_on() && !self.lacks_cluster_time()
+    }
+
+    /// Whether this is a host of a cluster, and the clocks of too few hosts have agreed so far.
+    #[must_use]
+    pub fn lacks_cluster_time(&self) -> bool {
+        self.0.holder != LeaseHolder::Standalone && !clock::is_known()
     }
 
     /// Whether the lease is valid, or ended so recently that a request should wait for its renewal.
