@@ -85,14 +85,29 @@ def lock():
     s3.put_object_legal_hold(Bucket=LOCKED, Key="held", LegalHold={"Status": "OFF"})
     check("delete after the hold", delete("held", version, BypassGovernanceRetention=True), 204)
 
-    until = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=4)
-    version = s3.put_object(Bucket=LOCKED, Key="kept", Body=b"x", ObjectLockMode="COMPLIANCE",
-                            ObjectLockRetainUntilDate=until)["VersionId"]
-    check("delete in compliance mode", delete("kept", version, BypassGovernanceRetention=True), 403)
+    check("a delete before the date", any(compliance(seconds) for seconds in (4, 16, 64)), True)
+
+
+def compliance(seconds):
+    """Retains a version for `seconds`. Returns False, and leaves no version, if the requests took longer."""
+    until = int(time.time()) + seconds
+    date = datetime.datetime.fromtimestamp(until, datetime.timezone.utc)
+    try:
+        version = s3.put_object(Bucket=LOCKED, Key="kept", Body=b"x", ObjectLockMode="COMPLIANCE",
+                                ObjectLockRetainUntilDate=date)["VersionId"]
+    except ClientError as error:
+        if error.response["Error"]["Code"] == "InvalidArgument" and time.time() >= until:
+            return False
+        raise
+    status = delete("kept", version, BypassGovernanceRetention=True)
+    if status == 204 and time.time() >= until:
+        return False
+    check("delete in compliance mode", status, 403)
     marker = s3.delete_object(Bucket=LOCKED, Key="kept")["VersionId"]
     check("delete of the marker", delete("kept", marker), 204)
-    time.sleep(5)
+    time.sleep(max(0, until + 1 - time.time()))
     check("delete after the date", delete("kept", version), 204)
+    return True
 
 
 def clean():
