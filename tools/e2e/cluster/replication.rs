@@ -209,16 +209,19 @@ fn a_store_with_objects_becomes_a_cluster() {
 fn locks_survive_the_failure_of_a_holder_or_host() {
     let hosts = Hosts::new();
     let [one, two, three] = hosts.start_three();
-    let (status, first) = ask(&one, "POST", "/cluster/locks/job?owner=a&lease=2");
+    let (status, first) = ask(&one, "POST", "/cluster/locks/job?owner=a&lease=3600");
     assert_eq!((status, &first["holds"]), (200, &true.into()));
-    let (status, second) = ask(&two, "POST", "/cluster/locks/job?owner=b&lease=60");
+    let (status, second) = ask(&two, "POST", "/cluster/locks/job?owner=b&lease=3600");
     assert_eq!((status, &second["ahead"]), (202, &0.into()));
-    // The first lock is not renewed, and the leader that would expire it may die too.
     let (leader, others) = match ask(&one, "GET", "/cluster/leader").1["drive_id"].as_u64() {
         Some(1) => (one, [two, three]),
         Some(2) => (two, [one, three]),
         _ => (three, [one, two]),
     };
+    // The holder shortens its lease and never renews it, and the leader that would expire it dies.
+    // The status is 404 if the lease has expired before the response.
+    let shortened = ask(&leader, "POST", "/cluster/locks/job?owner=a&lease=2");
+    assert!(matches!(shortened.0, 200 | 404), "{shortened:?}");
     leader.signal("KILL");
     let path = format!("/cluster/locks/job/{}?wait=30", second["ticket"]);
     let held =
