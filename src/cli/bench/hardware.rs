@@ -266,19 +266,27 @@ fn measure_together(
     })
 }
 
-/// Runs all patterns. A test in which a drive has completed nothing is repeated for twice as long.
+/// Runs a test of the drives. If a drive has completed nothing, it is repeated for twice as long.
+fn repeat_while_stalled(
+    plan: &Plan,
+    mut measure: impl FnMut(&Plan) -> Result<Vec<Option<Measurement>>, String>,
+) -> Result<Vec<Option<Measurement>>, String> {
+    let mut plan = plan.clone();
+    loop {
+        let measured = measure(&plan)?;
+        let has_stalled = measured.iter().flatten().any(|it| it.total.count == 0);
+        if !has_stalled || plan.duration >= DRIVE_STALL_MAX || plan.interrupt.is_set() {
+            return Ok(measured);
+        }
+        plan.duration *= 2;
+    }
+}
+
+/// Runs all patterns.
 fn measure_drives(mut drives: Vec<OpenDrive>, plan: &Plan) -> Result<Vec<DriveLimits>, String> {
     let on_all = |drives: &[OpenDrive], pattern, block_bytes, depth| {
         let load = DriveLoad { pattern, block_bytes, depth, cores: 0..1 };
-        let mut plan = plan.clone();
-        loop {
-            let measured = measure_together(drives, &load, &plan)?;
-            let has_stalled = measured.iter().flatten().any(|it| it.total.count == 0);
-            if !has_stalled || plan.duration >= DRIVE_STALL_MAX || plan.interrupt.is_set() {
-                return Ok::<_, String>(measured);
-            }
-            plan.duration *= 2;
-        }
+        repeat_while_stalled(plan, |plan| measure_together(drives, &load, plan))
     };
     let writes = on_all(&drives, "write", MIB, 8)?;
     for (drive, written) in drives.iter_mut().zip(&writes).filter(|(drive, _)| drive.is_empty_device()) {
@@ -376,4 +384,36 @@ fn finish(args: &HardwareArgs, report: &HardwareReport) -> Result<u8, String> {
     fs::write(&args.html, report::hardware_html(report)).map_err(|error| cannot_write(&args.html, error))?;
     args.format.show_progress(&format!("The report is in {}", args.html.display()));
     Ok(if errors.is_empty() { 0 } else { EXIT_ERRORS })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_operations(count: u64) -> Measurement {
+        let mut measurement = Measurement::default();
+        measurement.total.count = count;
+        measurement
+    }
+
+    /// Regression: the report gave a flush latency of zero for a drive that had stalled.
+    #[test]
+    fn a_test_is_repeated_until_every_drive_completes_an_operation() {
+        let plan = Plan { duration: Duration::from_secs(3), ..Plan::default() };
+        // The first drive is healthy, the second stalls, and the third is not measured.
+        for (stall_s, expected_s, expected_count) in
+            [(0, vec![3], 3), (10, vec![3, 6, 12], 2), (u64::MAX, vec![3, 6, 12, 24], 0)]
+        {
+            let mut planned_s = Vec::new();
+            let measured = repeat_while_stalled(&plan, |plan| {
+                let seconds = plan.duration.as_secs();
+                planned_s.push(seconds);
+                let stalled = with_operations(seconds.saturating_sub(stall_s));
+                Ok(vec![Some(with_operations(seconds)), Some(stalled), None])
+            });
+            let measured = measured.expect("no test fails");
+            assert_eq!(planned_s, expected_s);
+            assert_eq!(measured[1].as_ref().map(|it| it.total.count), Some(expected_count));
+        }
+    }
 }
