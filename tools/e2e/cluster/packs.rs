@@ -71,6 +71,21 @@ fn packed_objects_are_compacted_and_outlive_two_drives() {
 }
 
 #[test]
+fn only_bodies_from_4_kib_to_1_mib_are_packed() {
+    // One pack takes all of these, so the first status that shows any of them shows all.
+    const PACKED_SIZES: [usize; 4] = [4 << 10, 4 << 10, 1 << 20, 1 << 20];
+    const OTHER_SIZES: [usize; 2] = [(4 << 10) - 1, (1 << 20) + 1];
+    let server = DriveServer::start(6, &["--pg-count=8"]);
+    server.send(&put("/packed", "").with("x-stria-pgs", "1")).expect(200);
+    for (number, bytes) in OTHER_SIZES.into_iter().chain(PACKED_SIZES).enumerate() {
+        server.send(&put(&format!("/packed/{number}"), body(bytes, 1))).expect(200);
+    }
+    server.run(&["bucket", "compact", "packed"]).expect("compacted");
+    let status = server.wait_for_status("a pack", |status| status.erasure.packed_bytes > 0);
+    assert_eq!(status.erasure.packed_bytes, PACKED_SIZES.iter().sum::<usize>() as u64);
+}
+
+#[test]
 fn a_compaction_says_what_delays_it() {
     let mut server = DriveServer::start(6, &["--pg-count=8"]);
     server.send(&put("/packed", "").with("x-stria-pgs", "1")).expect(200);

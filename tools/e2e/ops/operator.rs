@@ -210,6 +210,30 @@ fn commands_find_the_server_of_their_data_directory() {
 }
 
 #[test]
+fn bodies_of_up_to_32_kib_after_encryption_are_stored_in_the_log() {
+    const INLINE_BYTES_MAX: usize = 32 << 10;
+    const TAG_BYTES: usize = 16;
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    let port = server.ports.s3;
+    put("/sized", "").send_to(port).expect(200);
+    for (key, bytes) in [("largest", INLINE_BYTES_MAX), ("larger", INLINE_BYTES_MAX + 1)] {
+        put(&format!("/sized/plain-{key}"), body(bytes, 1)).send_to(port).expect(200);
+        let encrypted = put(&format!("/sized/encrypted-{key}"), body(bytes - TAG_BYTES, 1));
+        encrypted.with("x-amz-server-side-encryption", "AES256").send_to(port).expect(200);
+    }
+    server.stop();
+    let data = folder.path().to_str().expect("UTF-8");
+    for form in ["plain", "encrypted"] {
+        for (key, kind) in [("largest", "in the log"), ("larger", "extent")] {
+            let object = format!("sized/{form}-{key}");
+            let (code, output) = stria(&["tools", "inspect", data, "key", &object, "--json"]);
+            assert!(code == 0 && output.contains(&format!(r#""kind": "{kind}""#)), "{output}");
+        }
+    }
+}
+
+#[test]
 fn inspect_shows_parts_and_reports_missing_objects() {
     use stria_harness::multipart::{PART_BYTES, complete};
     let folder = tempfile::tempdir().expect("a directory");
