@@ -219,3 +219,78 @@ fn hottest(mut table: Table, before: &[HotKey], after: &[HotKey], seconds: f64) 
         .for_each(|(count, name)| table.push(vec![rounded(*count as f64 / seconds), json!(shown(name))]));
     table
 }
+
+#[cfg(test)]
+mod tests {
+    use stria_api::{drives::LocalDriveStatus, top::HotSpotReport};
+
+    use super::*;
+
+    /// Returns a sample of a server with one core and two volumes, whose load is constant.
+    fn sample_after(seconds: u64) -> Sample {
+        let core = CoreSample {
+            core: 0,
+            cpu_s: None,
+            connections: 0,
+            in_flight: 0,
+            operations: Vec::new(),
+            phases: Phases::default(),
+            ring_messages: 7,
+            ring_full: 3 * seconds,
+            operations_in_flight: 9,
+        };
+        // Each volume completes four operations of half a second in each second.
+        let mut latencies = Histogram::default();
+        (0..4 * seconds).for_each(|_| latencies.record(500_000_000));
+        let volume = |volume: u16| VolumeSample {
+            drive: Some("/drive".to_owned()),
+            volume,
+            core: 0,
+            bytes: 0,
+            free_bytes: 0,
+            queue_depth: 5,
+            latencies,
+        };
+        let hot =
+            |name: &str, per_s: u64| HotKey { name: name.to_owned(), count: per_s * seconds, doubtful: 0 };
+        Sample {
+            uptime_s: seconds as f64,
+            cores: vec![core],
+            volumes: vec![volume(0), volume(1)],
+            drives: vec![LocalDriveStatus { path: Some("/drive".into()), ..LocalDriveStatus::default() }],
+            hot_spots: HotSpotReport {
+                // Two cores report the hottest key.
+                keys: vec![hot("b/warm", 30), hot("b/hot", 20), hot("b/hot", 20)],
+                pgs: vec![hot("8", 10), hot("17", 60)],
+                tenants: vec![hot("ann", 50), hot("bob", 20)],
+            },
+            histogram_bounds_us: Vec::new(),
+        }
+    }
+
+    fn rows_of(name: &str) -> Value {
+        let tables = view(&sample_after(10), &sample_after(12));
+        tables.iter().find(|table| table.name == name).expect("the table exists").to_json()
+    }
+
+    #[test]
+    fn keys_pgs_and_tenants_are_ranked_by_their_rates() {
+        let keys = json!([{"key": "b/hot", "per_s": 40.0}, {"key": "b/warm", "per_s": 30.0}]);
+        assert_eq!(rows_of("hottest keys"), keys);
+        let pgs = json!([{"pg": "17", "per_s": 60.0}, {"pg": "8", "per_s": 10.0}]);
+        assert_eq!(rows_of("hottest pgs"), pgs);
+        let tenants = json!([{"tenant": "ann", "per_s": 50.0}, {"tenant": "bob", "per_s": 20.0}]);
+        assert_eq!(rows_of("busiest tenants"), tenants);
+    }
+
+    #[test]
+    fn cores_show_their_rings_and_drives_the_queues_of_their_volumes() {
+        let cores = rows_of("cores");
+        assert_eq!(cores[0]["ring"], json!(7));
+        assert_eq!(cores[0]["ring_full_per_s"], json!(3.0));
+        assert_eq!(cores[0]["io_in_flight"], json!(9));
+        let drives = rows_of("drives");
+        assert_eq!(drives[0]["queue"], json!(10));
+        assert_eq!(drives[0]["mean_queue"], json!(4.0));
+    }
+}
