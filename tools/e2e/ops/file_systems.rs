@@ -115,8 +115,9 @@ fn full_store_keeps_its_history_until_the_operator_purges_or_evicts_it() {
         let run = |line: &str| must(server.setup().run(&Vec::from_iter(line.split(' '))));
         let overwrite =
             || put("/cow/0", vec![9; OBJECT_BYTES]).payload(Payload::Unsigned).send_to(server.ports.s3);
-        let fill =
-            || (0..600).map(|_| overwrite()).find(|it| it.status != 200).expect("the file system is small");
+        // PGs move away from the fullest drive, and a write that is in flight meanwhile gets 503.
+        let is_refusal = |response: &Response| !matches!(response.status, 200 | 503);
+        let fill = || (0..600).map(|_| overwrite()).find(is_refusal).expect("the file system is small");
         assert!(try_put(&server, 0));
         run("snapshot create cow first");
         run("history window cow 1d");
