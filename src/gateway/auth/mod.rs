@@ -232,8 +232,9 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
         }
         _ => check(request, bucket, required_access::of(op), &Target::of(request))?,
     }
+    let has_etags = |name| matches!(request.head.get(name).map(Tags::parse), Some(Tags::List(_)));
     if matches!(op, Op::PutObject | Op::CopyObject | Op::CompleteMultipartUpload)
-        && matches!(request.head.get("if-none-match").map(Tags::parse), Some(Tags::List(_)))
+        && (has_etags("if-match") || has_etags("if-none-match"))
     {
         check_comparison(request, bucket, &Target::of(request))?;
     }
@@ -464,9 +465,13 @@ pub fn check_deletes(
 /// a condition. The object is not looked up, so where its tags might deny the read, the caller must
 /// also be allowed to list the key, which shows the same.
 fn check_comparison(request: &Request<'_>, bucket: &Bucket, target: &Target<'_>) -> Result<(), S3Error> {
-    check(request, bucket, required_access::COMPARE, target)?;
+    let (read, list) = match target.version {
+        VersionSelector::Current => (required_access::COMPARE, required_access::LIST),
+        _ => (required_access::COMPARE_VERSION, required_access::LIST_VERSIONS),
+    };
+    check(request, bucket, read, target)?;
     if depends_on_object_tags(request.principal(), &bucket.view()) {
-        check_listing(request, bucket, required_access::LIST, target.key)?;
+        check_listing(request, bucket, list, target.key)?;
     }
     Ok(())
 }

@@ -36,10 +36,12 @@ pub const WRITE_ACL: RequiredAccess = want(Needs::Nothing, &[PutObjectAcl]);
 pub const DELETE: RequiredAccess = want(Needs::Bucket(Permission::Write), &[DeleteObject]);
 /// Permission to bypass governance retention, a kind of object lock.
 pub const BYPASS: RequiredAccess = owner(&[BypassGovernanceRetention]);
-/// Permission to compare an object's ETag in a conditional delete, or in a write's If-None-Match.
-/// A caller that may not read must not learn about an object's content. A caller that may list the
-/// bucket sees all ETags anyway.
+/// Permission to compare an object's ETag in a conditional delete or write. A caller that may not
+/// read must not learn about an object's content. A caller that may list the bucket sees all ETags
+/// anyway.
 pub const COMPARE: RequiredAccess = want(Needs::Bucket(Permission::Read), &[GetObject]);
+/// Like [`COMPARE`], for a version that the request names.
+pub const COMPARE_VERSION: RequiredAccess = want(Needs::Bucket(Permission::Read), &[GetObjectVersion]);
 /// Permission to delete one version of an object: an ACL cannot grant it, because ACL grants cover
 /// the current version only.
 pub const DELETE_VERSION: RequiredAccess = owner(&[DeleteObject]);
