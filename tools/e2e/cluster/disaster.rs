@@ -177,3 +177,26 @@ fn two_of_four_hosts_restart_if_they_have_most_voters() {
     let refusal = || put("/refused", "").send_once_to(hosts.endpoints()[survivors[0]].port()).expect(503);
     wait_for("a refusal that names the cause", || refusal().text().contains("clocks").then_some(()));
 }
+
+#[test]
+#[ignore = "slow: faults of a cluster"]
+fn a_sole_survivor_with_most_voters_gives_up_the_other_host_after_a_restart() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let setup = Setup { drive_count: 2, ..server::setup_in(Topology::Drives, folder.path()) };
+    let mut hosts = Cluster::new(setup, &["--pg-count=8".to_owned()], must(HostAddress::on_loopback(2)));
+    must(hosts.form());
+    let voters = wait_for("three voters", || hosts.status(0).ok().filter(|it| it.voters.len() == 3)).voters;
+    let survivor = usize::from(voters.iter().filter(|id| **id % 256 == 2).count() == 2);
+    let port = hosts.endpoints()[survivor].port();
+    put("/kept", "").send_to(port).expect(200);
+    put("/kept/key", "settled").send_to(port).expect(200);
+    (0..2).for_each(|nth| must(hosts.kill(nth)));
+
+    must(hosts.start(survivor));
+    wait_for("reads", || hosts.command(survivor, &["read-only", "on"]).ok());
+    let lost = format!("--lost={},{}", 2 - survivor, 258 - survivor);
+    wait_for("the recovery", || hosts.command(survivor, &["recover", &lost, "--accept-loss"]).ok());
+    must(hosts.command(survivor, &["read-only", "off"]));
+    wait_for("a write", || (put("/kept/new", "x").send_once_to(port).status == 200).then_some(()));
+    get("/kept/key").send_to(port).expect(200).expect_body(b"settled");
+}

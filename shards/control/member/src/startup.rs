@@ -11,7 +11,7 @@
 //! Each step waits indefinitely for other drives, and periodically logs what it is waiting for.
 //! Runs on the thread of the drive.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
@@ -238,6 +238,13 @@ async fn propose_registration(local: &MemberDrive, entry: Drive) -> Result<(), C
     cluster.raft.propose(Command::Cluster(change)).await.map(drop)
 }
 
+/// Returns the drive's previous address once the operator has stopped the wait for other hosts. A
+/// sole survivor that has most of the voters must register, or it could not give up the others.
+fn address_without_peers(cluster: &MemberHandle) -> Option<SocketAddr> {
+    let state = cluster.lease.read_only().is_on().then(|| cluster.state())?;
+    state.cluster.drives.get(&cluster.drive)?.address.parse().ok()
+}
+
 /// Registers this incarnation in the cluster map.
 async fn register(
     starting: &StartingDrive,
@@ -263,9 +270,9 @@ async fn register(
         // A new drive learns the Raft membership before it has installed its first snapshot. Until
         // then, an existing cluster looks like one without mappings.
         let has_state = cluster.raft.applied().index > 0;
+        let address = starting.address(&table, &cluster.state().cluster, &cluster.raft_status().voters);
         if has_state
-            && let Some(address) =
-                starting.address(&table, &cluster.state().cluster, &cluster.raft_status().voters)
+            && let Some(address) = address.or_else(|| address_without_peers(cluster))
             && initialize_version(starting, cluster).await
         {
             // In an existing cluster, the supervisor marks the drive up once its shards serve.
