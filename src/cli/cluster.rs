@@ -252,6 +252,10 @@ fn quorum_problem(status: &ClusterStatus) -> Option<Problem> {
             "the pair accepts no writes without its other host, and a restart of this one stops its reads",
             "bring that host back; if it is permanently lost, make sure that it is off, and run `stria cluster recover`",
         ),
+        () if status.is_read_only && status.leader.is_some() => (
+            "this host is read-only",
+            "if `stria cluster read-only on` has caused that, end it with `stria cluster read-only off`",
+        ),
         () if status.is_read_only => (
             "no Raft quorum, so this host is read-only; a restart stops its reads too",
             "bring back the drives or hosts that are down; if they are lost, see `stria cluster recover`, or `stria drive replace` for a mirror",

@@ -64,7 +64,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
         ("read-only", info.lease.is_read_only()),
         ("excluded", is_excluded(state)),
         ("partitioned", !info.lease.is_worth_waiting_for()),
-        ("wrong clock", stria_peer::clock::is_wrong()),
+        ("wrong clock", stria_peer::clock::is_wrong() || info.lease.lacks_cluster_time()),
         ("failing", !hung.is_empty() || has_failed && !has_several_drives),
         ("starting", !loading.is_empty()),
     ];

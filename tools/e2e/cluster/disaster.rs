@@ -176,6 +176,8 @@ fn two_of_four_hosts_restart_if_they_have_most_voters() {
     must(hosts.command(survivors[0], &["read-only", "off"]));
     let refusal = || put("/refused", "").send_once_to(hosts.endpoints()[survivors[0]].port()).expect(503);
     wait_for("a refusal that names the cause", || refusal().text().contains("clocks").then_some(()));
+    let health = get("/-/health").send_once_to(hosts.endpoints()[survivors[0]].port());
+    health.expect(503).expect_body(b"wrong clock\n");
 }
 
 #[test]

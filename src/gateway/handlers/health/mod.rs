@@ -73,7 +73,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         }
         () if state.gateway.is_excluded() => (503, "excluded"),
         () if !state.shared.lease.is_worth_waiting_for() => (503, "partitioned"),
-        () if clock::is_wrong() => (503, "wrong clock"),
+        () if clock::is_wrong() || state.shared.lease.lacks_cluster_time() => (503, "wrong clock"),
         () if store.failed => (503, "failing"),
         () if store.absent => (503, "degraded"),
         () if !state.shared.are_all_cores_writable() => (503, "starting"),
