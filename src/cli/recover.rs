@@ -276,6 +276,11 @@ fn list(items: Vec<String>) -> String {
     join(items.iter().take(LISTED_MAX), ", ") + more
 }
 
+/// Whether every PG has been searched for coded objects that are unreadable.
+fn is_damage_known(report: &RecoveryReport) -> bool {
+    report.damage.as_ref().is_some_and(|damage| damage.pgs_unchecked == 0)
+}
+
 fn render_coded_losses(report: &RecoveryReport) -> String {
     let mut text = String::new();
     if !report.exceeded_profiles.is_empty() {
@@ -284,8 +289,8 @@ fn render_coded_losses(report: &RecoveryReport) -> String {
             "more drives are lost than the erasure profile {} has parity: objects with too many fragments on them are LOST",
             join(&report.exceeded_profiles, " and ")
         );
-    } else if !report.pgs.is_empty() {
-        text += "erasure-coded objects that had all their fragments survive the loss of this many drives\n";
+    } else if !report.is_pair && !is_damage_known(report) {
+        text += "erasure-coded objects have not all been checked: those that already lacked fragments, or were written with less parity than the present profiles have, may be LOST\n";
     }
     if let Some(damage) = report.damage.as_ref().filter(|damage| damage.unreadable_bodies > 0) {
         let keys = damage.objects.iter().map(|object| {
@@ -364,11 +369,16 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
         false => format!("affected buckets: {}\n", list(report.buckets.clone())),
     };
     text += &render_coded_losses(report);
+    let has_lost_objects = report.damage.as_ref().is_some_and(|damage| damage.unreadable_bodies > 0);
+    let seems_intact = !report.is_pair && report.pgs.is_empty() && !has_lost_objects;
     text + &match (report.is_committed, is_offline) {
         (true, false) if report.is_pair => {
             "recovered; this host accepts writes again, WITHOUT A SECOND HOST; add one with `stria cluster token`".to_owned()
         }
-        (false, false) if !report.is_pair && report.pgs.is_empty() && report.damage.as_ref().is_none_or(|it| it.unreadable_bodies == 0) => {
+        (false, false) if seems_intact && !is_damage_known(report) => {
+            "nothing was changed\nhint: run the command again once `stria cluster damage` has checked all PGs".to_owned()
+        }
+        (false, false) if seems_intact => {
             "no recovery is needed, and nothing was changed\n\
              hint: give up a failed drive with `stria drive replace`, or the drives of a lost host with `stria cluster remove-node`"
                 .to_owned()

@@ -57,7 +57,9 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
             &[&["cluster", "recover"], flags, &Vec::from_iter(drives.iter().map(String::as_str))].concat(),
         )
     };
-    assert!(recover(&[]).expect("a plan").contains("--lost 513,769 --accept-loss"));
+    let plan = recover(&[]).expect("a plan");
+    assert!(plan.contains("--lost 513,769 --accept-loss"), "{plan}");
+    assert!(plan.contains("already lacked fragments") || plan.contains("has parity"), "{plan}");
     assert!(
         recover(&["--lost=513", "--accept-loss"]).expect_err("refused").contains("(id 769) does not respond")
     );
