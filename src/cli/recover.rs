@@ -216,16 +216,25 @@ fn check_siblings(
     names: &DriveNames,
     lost: Option<&[DriveId]>,
 ) -> Outcome<()> {
-    let names_all = config.drives.with_added().len() >= opened + unopened.len();
+    let named = Vec::from_iter(config.drives.with_added().into_iter().map(|drive| drive.directory));
+    let names_all = named.len() >= opened + unopened.len();
     for id in unopened {
         let drive = describe_drive(names, id.0);
-        if !names_all && !lost.is_some_and(|lost| lost.contains(id)) {
+        let is_given_up = lost.is_some_and(|lost| lost.contains(id));
+        if !is_given_up && (!names_all || is_at_omitted_path(&named, names, *id)) {
             let hint = "pass all --drive options of `stria serve`, also those of lost drives";
             return Err(format!("{drive} belongs to this host, but no option names it\nhint: {hint}").into());
         }
         eprintln!("warning: {drive} belongs to this host, but was not found among its drives");
     }
     Ok(())
+}
+
+/// Whether the drive `id` is still at the path with which it has last started, and that is not among
+/// the `named` ones. Those have been tried already, and may hang.
+fn is_at_omitted_path(named: &[PathBuf], names: &DriveNames, id: DriveId) -> bool {
+    let Some(path) = names.0.get(&id).map(|name| PathBuf::from(&name.path)) else { return false };
+    !named.contains(&path) && read_drive_id(&path).is_ok_and(|found| found == Some(id))
 }
 
 /// Returns the heartbeats of the drives that respond at `addresses`, at the seeds, or at a

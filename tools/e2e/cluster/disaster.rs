@@ -86,6 +86,13 @@ fn a_drive_that_the_options_omit_is_not_taken_for_lost() {
     server.stop();
     let refusal = plan(&server.setup.drive(0), &[]);
     assert!(refusal.contains("(id 257) belongs to this host, but no option names it"), "{refusal}");
+
+    // The number of options is right, but two of them are misspelled.
+    let drives = [server.setup.drive(0), server.setup.data.join("x1"), server.setup.data.join("x2")];
+    let mut recover = stria_command();
+    recover.args(["cluster", "recover"]).args(drives.map(|path| format!("--drive={}", path.display())));
+    let refusal = String::from_utf8_lossy(&must(recover.output()).stderr).into_owned();
+    assert!(refusal.contains("(id 257) belongs to this host, but no option names it"), "{refusal}");
 }
 
 #[test]
