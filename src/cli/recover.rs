@@ -384,13 +384,12 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
         (true, false) if report.is_pair => {
             "recovered; this host accepts writes again, WITHOUT A SECOND HOST; add one with `stria cluster token`".to_owned()
         }
-        (false, false) if seems_intact && !is_damage_known(report) => {
-            "nothing was changed\nhint: run the command again once `stria cluster damage` has checked all PGs".to_owned()
-        }
         (false, false) if seems_intact => {
-            "no recovery is needed, and nothing was changed\n\
-             hint: give up a failed drive with `stria drive replace`, or the drives of a lost host with `stria cluster remove-node`"
-                .to_owned()
+            let verdict = match is_damage_known(report) {
+                true => "no recovery is needed, and nothing was changed",
+                false => "nothing was changed; run the command again once `stria cluster damage` has checked all PGs",
+            };
+            format!("{verdict}\nhint: give up a failed drive with `stria drive replace`, or the drives of a lost host with `stria cluster remove-node`")
         }
         (false, _) => format!(
             "nothing was changed; if these drives are permanently lost, run the command again with --lost {} --accept-loss, which cannot be undone",
