@@ -38,8 +38,8 @@ const COPIES_HINT: &str = "hint: start every host with `stria serve --from-copie
 #[derive(Args)]
 #[command(group = ArgGroup::new("loss").multiple(true))]
 pub struct RecoverArgs {
-    /// The lost drives, as HOST:PATH, paths or ids, separated by commas [default: all that do not
-    /// respond]
+    /// The lost drives, as hosts, HOST:PATH, paths or ids, separated by commas [default: all that
+    /// do not respond]
     #[arg(long, value_name = "DRIVES", value_delimiter = ',', group = "loss")]
     lost: Option<Vec<String>>,
     /// Remove the drives in --lost, and accept the loss of data that only they had
@@ -66,7 +66,10 @@ pub fn run(args: RecoverArgs, config: &Target) -> Outcome {
         true => admin::call::<GetClusterStatus>(config, &[], &[])?.names(),
         false => stored_names(&stopped),
     };
-    let find_all = |given: Vec<String>| given.iter().map(|text| names.find(text)).collect::<Result<_, _>>();
+    let find_all = |given: Vec<String>| {
+        let found: Result<Vec<_>, _> = given.iter().map(|text| names.find_all(text)).collect();
+        found.map(|drives| Vec::from_iter(BTreeSet::from_iter(drives.concat())))
+    };
     let lost: Option<Vec<DriveId>> = args.lost.map(find_all).transpose()?;
     let report = if stopped.is_empty() {
         // Only the response to a signed request names the lost objects.

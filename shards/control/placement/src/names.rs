@@ -109,6 +109,20 @@ impl DriveNames {
             }),
         }
     }
+
+    /// Like [`Self::find`], but the name of a host stands for all its drives.
+    ///
+    /// # Errors
+    /// If `text` identifies neither a host nor one drive.
+    pub fn find_all(&self, text: &str) -> Result<Vec<DriveId>, DriveNameError> {
+        let of_host = self.0.iter().filter(|(_, name)| name.host == text).map(|(id, _)| *id);
+        let of_host = Vec::from_iter(of_host);
+        let is_one_host = of_host.iter().all(|id| id.host() == of_host[0].host());
+        match self.find(text) {
+            Err(DriveNameError::Ambiguous { .. }) if !of_host.is_empty() && is_one_host => Ok(of_host),
+            found => found.map(|id| vec![id]),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -145,5 +159,7 @@ mod tests {
             let message = names.find(text).expect_err("ambiguous").to_string();
             assert!(message.contains("could mean drive a:/mnt/d1 (id 1) or drive "), "{message}");
         }
+        assert_eq!(names.find_all("a"), Ok(vec![DriveId(1), DriveId(257)]));
+        assert!(names.find_all("/mnt/d1").is_err());
     }
 }
