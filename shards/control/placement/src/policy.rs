@@ -271,7 +271,7 @@ pub enum PolicyError {
     PairIsCoded,
     /// Some PGs lack a replica that is in sync on one of the hosts.
     #[error(
-        "{pgs} placement groups have no replica in sync on one of the hosts\nhint: retry once `stria cluster status` shows no missing replicas; the hosts need different names, and at least 2 replicas"
+        "{pgs} placement groups have no replica in sync on one of the hosts\nhint: retry once `stria cluster status` shows no misplaced PGs and no missing replicas; the hosts need different names, and at least 2 replicas"
     )]
     PairOutOfSync {
         /// Their number.
