@@ -38,6 +38,7 @@ use super::{
     RaftTransport, RaftTuning, RaftTypes,
     local::{LocalDrive, LocalDrives, LocalRole},
     pre_vote::{PreVote, is_quorum},
+    reset::POSITION_GAP,
     runtime::{self, LOCAL_RPC_TIMEOUT},
 };
 
@@ -113,8 +114,13 @@ impl HostView<'_> {
         self.metrics.membership_config.voter_ids().any(|voter| voter == self.metrics.id)
     }
 
+    /// Whether another drive has `role`. One that has yet to learn of a reset of the voters does
+    /// not count, because its leader belongs to the cluster before the reset.
     fn has_role(&self, role: LocalRole) -> bool {
-        self.reachable.iter().any(|(id, drive)| *id != self.metrics.id && drive.role == role)
+        let is_current =
+            |drive: &LocalDrive| self.metrics.current_term < drive.applied.borrow().term + POSITION_GAP;
+        let mut others = self.reachable.iter().filter(|(id, _)| **id != self.metrics.id);
+        others.any(|(_, drive)| drive.role == role && is_current(drive))
     }
 
     /// Returns the time of the newest probe that a leader other than the viewer has not answered.

@@ -28,7 +28,7 @@ use crate::{
 
 /// The distance by which the term and the index jump. Survivors without a quorum keep raising their
 /// terms, about once a second.
-const POSITION_GAP: u64 = 1 << 32;
+pub(super) const POSITION_GAP: u64 = 1 << 32;
 /// Number of bucket ids that are skipped. The lost drives may have created buckets that no survivor
 /// knows of, and a new bucket with the same id would expose their objects. The forgotten changes
 /// may include gaps.

@@ -5,7 +5,7 @@ use rustix::process::Signal;
 use super::*;
 use crate::{
     process::tests::StoppedProcess,
-    raft::{RaftFailure, RaftStatus, local::LocalRole},
+    raft::{RaftFailure, RaftReset, RaftStatus, local::LocalRole},
 };
 
 const FIVE: [u16; 5] = [1, 2, 3, 4, 5];
@@ -371,4 +371,24 @@ async fn a_drive_whose_metadata_process_hangs_can_be_stopped() {
     };
     let (outcome, ()) = tokio::join!(drive.propose(Command::create("a", "o")), stop);
     assert!(outcome.is_err());
+}
+
+/// Regression: the only voter waited for the lost leader that its sibling still followed.
+#[tokio::test]
+async fn the_voter_of_a_reset_campaigns_although_a_sibling_follows_the_lost_leader() {
+    let tuning = RaftTuning { election_ms: NEVER_MS, ..RaftTuning::default() };
+    let net = Net { local: [DriveId(4), DriveId(5)].into(), tuning, ..Net::default() };
+    let mut cluster = Cluster::form_in(net, &FIVE).await;
+    assert_eq!(cluster.leader(&FIVE).await, 1);
+    FIVE.into_iter().rev().for_each(|id| cluster.stop(id));
+    let store =
+        MetaStore::open(cluster.folders[&5].path(), long_command::compile, SecretDecryptor::default());
+    let reset = RaftReset::read(store.expect("opens")).expect("readable").expect("a voter");
+    reset.commit(DriveId(5), &[1, 2, 3].map(DriveId), 7).expect("committed");
+
+    cluster.start(4);
+    let role = || cluster.net.borrow().local_drives.running.borrow()[&DriveId(4)].role;
+    eventually(async || (role() == LocalRole::RemoteFollower).then_some(())).await;
+    cluster.start(5);
+    assert_eq!(cluster.leader(&[4, 5]).await, 5);
 }
