@@ -233,8 +233,8 @@ fn check_siblings(
     Ok(())
 }
 
-/// Whether the drive `id` is still at the path with which it has last started, and that is not among
-/// the `named` ones. Those have been tried already, and may hang.
+/// Whether the drive `id` is still at the path with which it has last started, and that is not
+/// among the `named` ones. Those have been tried already, and may hang.
 fn is_at_omitted_path(named: &[PathBuf], names: &DriveNames, id: DriveId) -> bool {
     let Some(path) = names.0.get(&id).map(|name| PathBuf::from(&name.path)) else { return false };
     !named.contains(&path) && read_drive_id(&path).is_ok_and(|found| found == Some(id))
