@@ -248,7 +248,7 @@ pub(crate) const PENDING_MAX: Duration = secs(86_400);
 pub(crate) const PENDING_ON_LEAVING_DRIVE: Duration = secs(600);
 
 /// Returns how long a coded write may make no progress before it drops its slowest holder, if the
-/// others have taken up to `response` for a piece.
+/// others have taken up to `response` for a piece or a flush.
 pub(crate) fn fragment_stall(response: Duration) -> Duration {
     secs(2) + flush_allowance(response)
 }

@@ -212,6 +212,8 @@ async fn run_tasks(state: Rc<CoreState>, inbox: InboxReceiver<CoreTask>) {
 pub(super) fn listen(state: &Rc<CoreState>, address: SocketAddr) -> io::Result<SocketAddr> {
     let lease = state.shared.lease.clone();
     state.gateway.set_degraded_reads(move || lease.degraded_reads());
+    let lease = state.shared.lease.clone();
+    state.gateway.set_typical_flush(move || lease.typical_flush());
     let listener = state.env.runtime().listen(address)?;
     let address = listener.local_addr().unwrap_or(address);
     balance::start(state, &listener, |state, stream| S3_HANDLER.accept(state, stream, None));

@@ -55,8 +55,8 @@ struct LeaseTimes {
     /// When a quorum last confirmed this drive's state, even if the drive was down and got no
     /// lease.
     confirmed_at: AtomicU64,
-    /// The time by which the grace period exceeds [`GRACE`].
-    flush_allowance: AtomicU64,
+    /// The median flush time of the cluster's drives, for which the grace period exceeds [`GRACE`].
+    typical_flush: AtomicU64,
     read_only: ReadOnlySwitch,
 }
 
@@ -69,7 +69,7 @@ impl MetadataLease {
             holder,
             valid_until: now_ns.into(),
             confirmed_at: now_ns.into(),
-            flush_allowance: 0.into(),
+            typical_flush: 0.into(),
             read_only,
         }))
     }
@@ -113,13 +113,19 @@ impl MetadataLease {
     }
 
     fn grace(&self) -> Duration {
-        GRACE + Duration::from_nanos(self.0.flush_allowance.load(Ordering::Relaxed))
+        GRACE + flush_allowance(self.typical_flush())
+    }
+
+    /// Returns the time that was last passed to [`Self::set_typical_flush`], or zero.
+    #[must_use]
+    pub fn typical_flush(&self) -> Duration {
+        Duration::from_nanos(self.0.typical_flush.load(Ordering::Relaxed))
     }
 
     /// Adapts the grace period to drives that take `flush`. A renewal waits until the leader and
     /// this drive have stored and applied every earlier change, which may outlast the lease.
     pub fn set_typical_flush(&self, flush: Duration) {
-        self.0.flush_allowance.store(flush_allowance(flush).as_nanos() as u64, Ordering::Relaxed);
+        self.0.typical_flush.store(flush.as_nanos() as u64, Ordering::Relaxed);
     }
 
     /// Whether a leader with a quorum has responded to this drive recently.

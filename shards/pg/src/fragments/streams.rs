@@ -201,10 +201,22 @@ impl<E: Env> FragmentStreams<E> {
             if fits_window() {
                 return Ok(());
             }
-            let stall = self.client.view.env.sleep_for(timeouts::fragment_stall(self.slowest_response.get()));
-            if let Either::Second(()) = wait::on(Wait::Replication, pin!(race(changed, stall))).await {
+            if let Either::Second(()) = wait::on(Wait::Replication, pin!(race(changed, self.stall()))).await {
                 self.drop_slowest();
             }
+        }
+    }
+
+    /// Sleeps for as long as the write may make no progress. Most pieces need no flush, so their
+    /// responses do not show that the drives are slow. One for which a volume grows needs several.
+    async fn stall(&self) {
+        let view = &self.client.view;
+        let waited = timeouts::fragment_stall(self.slowest_response.get());
+        view.env.sleep_for(waited).await;
+        // This is read late, because the drives may only just have become slow.
+        let limit = timeouts::fragment_stall(view.typical_flush());
+        if limit > waited {
+            view.env.sleep_for(limit - waited).await;
         }
     }
 

@@ -12,6 +12,7 @@ use std::{
     pin::pin,
     rc::Rc,
     sync::Arc,
+    time::Duration,
 };
 
 use stria_base::{PgId, history::AsOf};
@@ -112,6 +113,12 @@ impl<E: Env> PgClient<E> {
     /// call has an effect.
     pub fn set_degraded_reads(&self, current: impl Fn() -> DegradedReads + 'static) {
         self.client().inspect(|client| drop(client.view.degraded_reads.set(Box::new(current))));
+    }
+
+    /// Makes this handle ask `current` for the median flush time of the cluster's drives, before it
+    /// drops a stalled fragment holder. Only the first call has an effect.
+    pub fn set_typical_flush(&self, current: impl Fn() -> Duration + 'static) {
+        self.client().inspect(|client| drop(client.view.typical_flush.set(Box::new(current))));
     }
 
     /// Returns the shard as which this handle acts; `None` if [`Self::for_host`] created it.

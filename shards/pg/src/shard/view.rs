@@ -39,6 +39,8 @@ pub(crate) struct ClusterView<E: Env> {
     pub(crate) changed: Rc<Notify>,
     /// Says which reads the host serves without a quorum. It serves none if this is not set.
     pub(crate) degraded_reads: OnceCell<Box<dyn Fn() -> DegradedReads>>,
+    /// Returns the median flush time of the cluster's drives. They count as fast if this is not set.
+    pub(crate) typical_flush: OnceCell<Box<dyn Fn() -> Duration>>,
     map: RefCell<Arc<ClusterMap>>,
     /// The host and the number of shards of each drive in `map`.
     addresses: RefCell<BTreeMap<DriveId, (HostAddress, u16)>>,
@@ -63,6 +65,7 @@ impl<E: Env> ClusterView<E> {
             peers,
             changed,
             degraded_reads: OnceCell::new(),
+            typical_flush: OnceCell::new(),
             map,
             addresses,
             processes,
@@ -83,6 +86,10 @@ impl<E: Env> ClusterView<E> {
 
     pub(crate) fn degraded_reads(&self) -> DegradedReads {
         self.degraded_reads.get().map(|current| current()).unwrap_or_default()
+    }
+
+    pub(crate) fn typical_flush(&self) -> Duration {
+        self.typical_flush.get().map(|current| current()).unwrap_or_default()
     }
 
     /// Replaces the cluster map and returns the previous one.

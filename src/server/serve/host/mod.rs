@@ -296,11 +296,11 @@ impl Host {
         Ok((host, signals))
     }
 
-    /// Keeps the grace period of the leases and the read-only switch up to date, also while no
-    /// lease is renewed.
+    /// Keeps the typical flush time and the read-only switch up to date, also while no lease is
+    /// renewed.
     async fn watch_quorums(host: Weak<Self>) {
         let update = |host: Rc<Self>| {
-            host.update_lease_grace();
+            host.update_typical_flush();
             host.update_read_only();
         };
         while host.upgrade().map(update).is_some() {
@@ -308,12 +308,11 @@ impl Host {
         }
     }
 
-    /// Finding the typical flush visits all drives of the cluster, so it waits for an expiry.
-    fn update_lease_grace(&self) {
+    /// Finding the typical flush visits all drives of the cluster, so only one drive does that.
+    fn update_typical_flush(&self) {
         let running = self.running.borrow();
         let clusters = running.iter().filter_map(|drive| drive.cluster.as_ref());
-        let Some(expired) = clusters.clone().find(|cluster| !cluster.lease.is_valid()) else { return };
-        let flush = expired.typical_flush();
+        let Some(flush) = clusters.clone().next().map(|cluster| cluster.typical_flush()) else { return };
         clusters.for_each(|cluster| cluster.lease.set_typical_flush(flush));
         self.cores().shared.lease.set_typical_flush(flush);
     }

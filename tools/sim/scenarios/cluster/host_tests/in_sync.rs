@@ -1,6 +1,6 @@
 //! The stated tolerance: a write waits for every replica and fragment holder that is in sync.
 
-use std::{cell::Cell, collections::BTreeMap};
+use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
 use stria_env::sync::{Either, join_all, race};
 use stria_pg::peering::epoch_of;
@@ -214,6 +214,25 @@ fn a_body_is_acknowledged_without_a_fragment_only_once_its_holder_is_out_of_sync
         }
         assert_eq!(erasure::stats(&cluster).margin(), Some(1));
     });
+}
+
+#[test]
+fn a_coded_write_waits_longer_for_a_stalled_holder_if_the_typical_drive_is_slow() {
+    for (typical_flush, keeps_holder) in [(Duration::ZERO, false), (Duration::from_millis(300), true)] {
+        on_hosts(1, coded(1, 6), async move |cluster| {
+            let holder =
+                (1..=6).find(|drive| !cluster.acting(PG).contains(drive)).expect("some are no replicas");
+            let gateway = gateway(&cluster, 1);
+            gateway.set_typical_flush(move || typical_flush);
+            cluster.set_hung(holder, true);
+            let resume = async {
+                sleep(&cluster, 3 * SECOND_NS).await;
+                cluster.set_hung(holder, false);
+            };
+            during(put(&gateway, KEY, 1, 20 * LARGE_BYTES), resume).await.expect("five are enough");
+            assert_eq!(state(&cluster, holder) == SyncState::InSync, keeps_holder, "{typical_flush:?}");
+        });
+    }
 }
 
 #[test]
