@@ -66,11 +66,7 @@ pub fn run(args: RecoverArgs, config: &Target) -> Outcome {
         true => admin::call::<GetClusterStatus>(config, &[], &[])?.names(),
         false => stored_names(&stopped),
     };
-    let find_all = |given: Vec<String>| {
-        let found: Result<Vec<_>, _> = given.iter().map(|text| names.find_all(text)).collect();
-        found.map(|drives| Vec::from_iter(BTreeSet::from_iter(drives.concat())))
-    };
-    let lost: Option<Vec<DriveId>> = args.lost.map(find_all).transpose()?;
+    let lost = args.lost.map(|given| names.find_all(&given)).transpose()?;
     let report = if stopped.is_empty() {
         // Only the response to a signed request names the lost objects.
         let mut admin = config.admin()?.signed_by(config.credentials()?);

@@ -2,7 +2,11 @@
 //!
 //! Names are only shown and looked up. They need not be unique, and placement ignores them.
 
-use std::{collections::BTreeMap, fmt, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    path::Path,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -110,11 +114,20 @@ impl DriveNames {
         }
     }
 
-    /// Like [`Self::find`], but the name of a host stands for all its drives.
+    /// Returns the drives that `texts` identify, sorted and without duplicates. Each text is one for
+    /// [`Self::find`], or the name of a host, which stands for all its drives.
     ///
     /// # Errors
-    /// If `text` identifies neither a host nor one drive.
-    pub fn find_all(&self, text: &str) -> Result<Vec<DriveId>, DriveNameError> {
+    /// If a text identifies neither a host nor one drive.
+    pub fn find_all(&self, texts: &[impl AsRef<str>]) -> Result<Vec<DriveId>, DriveNameError> {
+        let mut drives = BTreeSet::new();
+        for text in texts {
+            drives.extend(self.find_host_or_drive(text.as_ref())?);
+        }
+        Ok(Vec::from_iter(drives))
+    }
+
+    fn find_host_or_drive(&self, text: &str) -> Result<Vec<DriveId>, DriveNameError> {
         let of_host = self.0.iter().filter(|(_, name)| name.host == text).map(|(id, _)| *id);
         let of_host = Vec::from_iter(of_host);
         let is_one_host = of_host.iter().all(|id| id.host() == of_host[0].host());
@@ -159,7 +172,7 @@ mod tests {
             let message = names.find(text).expect_err("ambiguous").to_string();
             assert!(message.contains("could mean drive a:/mnt/d1 (id 1) or drive "), "{message}");
         }
-        assert_eq!(names.find_all("a"), Ok(vec![DriveId(1), DriveId(257)]));
-        assert!(names.find_all("/mnt/d1").is_err());
+        assert_eq!(names.find_all(&["257", "a"]), Ok(vec![DriveId(1), DriveId(257)]));
+        assert!(names.find_all(&["a", "/mnt/d1"]).is_err());
     }
 }

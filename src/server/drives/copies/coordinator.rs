@@ -50,10 +50,7 @@ pub(super) async fn recover(
     let mut found = FoundCopies::collect(waiting, &ids).await?;
     if ids.len() < lost.len() {
         let names = found.names();
-        ids = lost
-            .iter()
-            .map(|text| names.find(text).map_err(|error| error.to_string()))
-            .collect::<Result<_, _>>()?;
+        ids = names.find_all(lost).map_err(|error| error.to_string())?;
         found = FoundCopies::collect(waiting, &ids).await?;
     }
     let copies = Vec::from_iter(found.copies().cloned());
