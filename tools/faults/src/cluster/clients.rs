@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use stria_base::date::format_iso_ms;
 use stria_bench::Random;
 use stria_harness::linearizable::{Call, Operation};
 
@@ -265,7 +266,8 @@ impl<'a> Caller<'a> {
         let took = Duration::from_nanos(ended - begun);
         if took >= self.record.long_call {
             let (from, host, failed) = (begun as f64 / 1e9, self.at + 1, self.failed());
-            let until = time_of_day();
+            let now = format_iso_ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
+            let until = String::from_utf8_lossy(&now);
             let text =
                 format!("{call} took {took:.2?}, from {from:.1} s until {until}, by host {host} ({failed})");
             self.record.history().long.push(text);
@@ -291,13 +293,6 @@ impl<'a> Caller<'a> {
         self.at = (self.at + 1) % self.hosts.len();
         thread::sleep(PAUSE);
     }
-}
-
-/// Returns the present time as in the logs of the hosts.
-fn time_of_day() -> String {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let (hour, minute, second) = (now.as_secs() / 3_600 % 24, now.as_secs() / 60 % 60, now.as_secs() % 60);
-    format!("{hour:02}:{minute:02}:{second:02}.{:03}Z", now.subsec_millis())
 }
 
 fn is_no_key(response: &Response) -> bool {

@@ -109,7 +109,7 @@ pub fn end(hosts: &mut Cluster, record: &Record, home: &Path, report: &mut Repor
     let (errors, is_in_budget) = (hosts.errors(), hosts.peak_kib() <= BUDGET_KIB);
     let above = if is_in_budget { "" } else { ", ABOVE IT" };
     report.line(&format!("memory        {} MiB at most, budget {BUDGET}{above}", hosts.peak_kib() >> 10));
-    errors.iter().take(20).for_each(|error| report.line(&format!("logged        {error}")));
+    list(report, "logged        ", &errors);
     Ok(is_correct && is_in_budget && errors.is_empty())
 }
 
@@ -132,9 +132,7 @@ pub fn check_histories(
     history.findings.add(found);
     history.findings.wrong.extend(stopped.err().map(|error| error.to_string()));
     check_all_keys(&mut history, settled, home)?;
-    for long in history.long.iter().take(20) {
-        report.line(&format!("long          {long}"));
-    }
+    list(report, "long          ", &history.long);
     let (writes, reads, findings) = (history.writes.len(), history.reads.len(), &history.findings);
     report.line(&format!(
         "completed     {writes} writes acknowledged, {reads} reads; {} rejected",
@@ -145,10 +143,17 @@ pub fn check_histories(
     report.line(&format!("lost          {}", findings.lost));
     report.line(&format!("torn          {}", findings.torn));
     report.line(&format!("wrong         {}", findings.wrong.len()));
-    for wrong in findings.wrong.iter().take(20) {
-        report.line(&format!("  {wrong}"));
-    }
+    list(report, "  ", &findings.wrong);
     Ok(findings.are_none())
+}
+
+/// Reports the first `items`, each after `label`, and the number of the others.
+fn list(report: &mut Report, label: &str, items: &[String]) {
+    const LISTED_MAX: usize = 20;
+    items.iter().take(LISTED_MAX).for_each(|item| report.line(&format!("{label}{item}")));
+    if items.len() > LISTED_MAX {
+        report.line(&format!("{label}and {} more", items.len() - LISTED_MAX));
+    }
 }
 
 fn read_all(hosts: &[SocketAddr], record: &Record) -> Findings {
