@@ -268,7 +268,7 @@ async fn respond<H: Handler>(
             let text = if lease.is_read_only() {
                 "This server has no quorum, and is read-only."
             } else if lease.is_valid() && lease.lacks_cluster_time() {
-                "The clocks of the hosts disagree. The operator should check the server log, and correct them."
+                "Too few hosts agree on the time. The operator should correct their clocks, or run `stria cluster recover` if the others are lost."
             } else {
                 "This server reaches too few drives for a quorum. Try another host. The operator should check the network, and run `stria status`."
             };
