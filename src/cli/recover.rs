@@ -400,3 +400,20 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
         (true, false) => "recovered; check your data, and then run `stria cluster recover --resume`".to_owned(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use stria_api::erasure::Damage;
+
+    use super::*;
+
+    #[test]
+    fn a_plan_calls_a_recovery_unnecessary_only_if_all_pgs_are_checked() {
+        let is_unnecessary = |pgs_unchecked: Option<usize>| {
+            let damage = pgs_unchecked.map(|pgs_unchecked| Damage { pgs_unchecked, ..Damage::default() });
+            let report = RecoveryReport { lost_drives: vec![2], damage, ..RecoveryReport::default() };
+            render(&report, &DriveNames::default(), false).contains("no recovery is needed")
+        };
+        assert_eq!([Some(0), Some(1), None].map(is_unnecessary), [true, false, false]);
+    }
+}

@@ -148,13 +148,18 @@ fn survivors_follow_a_reset_of_the_voters_and_lost_hosts_cannot_return() {
     assert!(output.contains("recovered without this drive") || output.contains("was removed"), "{output}");
 }
 
+fn hosts_with_two_drives(folder: &Path, count: u8) -> Cluster {
+    let setup = Setup { drive_count: 2, ..server::setup_in(Topology::Drives, folder) };
+    let mut hosts = Cluster::new(setup, &["--pg-count=8".to_owned()], must(HostAddress::on_loopback(count)));
+    must(hosts.form());
+    hosts
+}
+
 #[test]
 #[ignore = "slow: faults of a cluster"]
 fn two_of_four_hosts_restart_if_they_have_most_voters() {
     let folder = tempfile::tempdir().expect("a directory");
-    let setup = Setup { drive_count: 2, ..server::setup_in(Topology::Drives, folder.path()) };
-    let mut hosts = Cluster::new(setup, &["--pg-count=8".to_owned()], must(HostAddress::on_loopback(4)));
-    must(hosts.form());
+    let mut hosts = hosts_with_two_drives(folder.path(), 4);
     let has_two_voters = |voters: &[u16], nth: usize| {
         voters.iter().filter(|id| usize::from(**id % 256) == nth + 1).count() == 2
     };
@@ -193,9 +198,7 @@ fn two_of_four_hosts_restart_if_they_have_most_voters() {
 #[ignore = "slow: faults of a cluster"]
 fn a_sole_survivor_with_most_voters_gives_up_the_other_host_after_a_restart() {
     let folder = tempfile::tempdir().expect("a directory");
-    let setup = Setup { drive_count: 2, ..server::setup_in(Topology::Drives, folder.path()) };
-    let mut hosts = Cluster::new(setup, &["--pg-count=8".to_owned()], must(HostAddress::on_loopback(2)));
-    must(hosts.form());
+    let mut hosts = hosts_with_two_drives(folder.path(), 2);
     let voters = wait_for("three voters", || hosts.status(0).ok().filter(|it| it.voters.len() == 3)).voters;
     let survivor = usize::from(voters.iter().filter(|id| **id % 256 == 2).count() == 2);
     let port = hosts.endpoints()[survivor].port();
