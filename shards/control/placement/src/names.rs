@@ -114,8 +114,8 @@ impl DriveNames {
         }
     }
 
-    /// Returns the drives that `texts` identify, sorted and without duplicates. Each text is one for
-    /// [`Self::find`], or the name of a host, which stands for all its drives.
+    /// Returns the drives that `texts` identify, sorted and without duplicates. Each text is one
+    /// for [`Self::find`], or the name of a host, which stands for all its drives.
     ///
     /// # Errors
     /// If a text identifies neither a host nor one drive.

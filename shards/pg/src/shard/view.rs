@@ -39,7 +39,7 @@ pub(crate) struct ClusterView<E: Env> {
     pub(crate) changed: Rc<Notify>,
     /// Says which reads the host serves without a quorum. It serves none if this is not set.
     pub(crate) degraded_reads: OnceCell<Box<dyn Fn() -> DegradedReads>>,
-    /// Returns the median flush time of the cluster's drives. They count as fast if this is not set.
+    /// Returns the median flush time of the cluster's drives, which is zero if this is not set.
     pub(crate) typical_flush: OnceCell<Box<dyn Fn() -> Duration>>,
     map: RefCell<Arc<ClusterMap>>,
     /// The host and the number of shards of each drive in `map`.
