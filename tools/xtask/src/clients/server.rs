@@ -155,9 +155,12 @@ fn nginx(folder: &Path, front: SocketAddr, hosts: &[Setup]) -> io::Result<Proces
     let site = site.replace("listen 8000;", &format!("listen {front}; proxy_next_upstream off;"));
     let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let paths = kinds.map(|kind| format!("{kind}_temp_path {kind};")).concat();
-    let whole = format!(
-        "daemon off; master_process off; pid pid; error_log stderr; events {{}} http {{ access_log off; {paths} {site} }}"
-    );
+    // s5cmd has 256 requests in flight, and each takes two connections.
+    let events = "events { worker_connections 4096; }";
+    // After a response that precedes the end of the request body, nginx closes the connection
+    // although it has announced keep-alive. The clients do not retry, so none may reuse one.
+    let http = format!("http {{ access_log off; keepalive_timeout 0; {paths} {site} }}");
+    let whole = format!("daemon off; master_process off; pid pid; error_log stderr warn; {events} {http}");
     std::fs::write(folder.join("nginx.conf"), whole)?;
     let mut start = Command::new("/usr/sbin/nginx");
     Process::spawn(start.arg("-p").arg(folder).args(["-c", "nginx.conf"]), Some(&folder.join("nginx.log")))
