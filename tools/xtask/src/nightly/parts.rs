@@ -42,6 +42,9 @@ const AVAILABILITY_PARTS: [&str; 8] = [
 const FUZZ_ROUNDS: &str = "100000";
 /// The manifest of the Kubernetes operator, which is a workspace of its own.
 const OPERATOR: &str = "cluster/operator/Cargo.toml";
+/// The table of `stria-faults scaling`. No other command reads it, so only the parts that name it
+/// depend on it.
+pub const SCALING_TABLE: &str = "tools/faults/scaling.toml";
 
 /// How the units of work of a part are run.
 pub enum Work {
@@ -238,6 +241,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "growth of costs",
+        folders: &[SCALING_TABLE],
         units: || (1..=4).map(|part| format!("{part}/4")).collect(),
         seconds: 900,
         work: Work::Alone(|part| load_test("scaling", &["--part", part])),

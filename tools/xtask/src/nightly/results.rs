@@ -101,11 +101,23 @@ impl ResultsLog {
     /// Those that this log already has are omitted.
     pub fn prepend(&mut self, text: &str) {
         let is_new = |line: &Line| {
-            let is_same = |known: &&Line| Line { printed: line.printed.clone(), ..(*known).clone() } == *line;
+            let is_same = |known: &&Line| {
+                Line { key: line.key.clone(), printed: line.printed.clone(), ..(*known).clone() } == *line
+            };
             !self.results_of(&line.part, &line.unit).iter().any(is_same)
         };
         let new = Vec::from_iter(text.lines().filter_map(Line::parse).filter(is_new));
         self.lines.splice(..0, new);
+    }
+
+    /// Sets the key of those results of `part` whose commit `has_same_sources` accepts.
+    pub fn update_keys(&mut self, part: &str, key: &str, mut has_same_sources: impl FnMut(&str) -> bool) {
+        let mut verdicts = BTreeMap::new();
+        for line in self.lines.iter_mut().filter(|line| line.part == part && line.key != key) {
+            if *verdicts.entry(line.commit.clone()).or_insert_with(|| has_same_sources(&line.commit)) {
+                key.clone_into(&mut line.key);
+            }
+        }
     }
 
     /// Whether a unit of work has passed with the sources whose hash is `key`.

@@ -116,7 +116,11 @@ fn recorded_results() -> Result<String, String> {
 fn conclude(options: &Options) -> Result<bool, String> {
     let (sources, mut results) = (Sources::of_head()?, ResultsLog::open(&results_folder())?);
     results.prepend(&recorded_results()?);
-    let checks = Vec::from_iter(all_parts().map(|part| Check::new(part, &units(&sources, part), &results)));
+    let all = Vec::from_iter(all_parts().map(|part| (part, units(&sources, part))));
+    for (part, units) in &all {
+        sources.update_keys(part, units, &mut results);
+    }
+    let checks = Vec::from_iter(all.iter().map(|(part, units)| Check::new(part, units, &results)));
     print!("{}", record::list(&Vec::from_iter(checks.iter().filter(|check| options.selects(check.part)))));
     if !options.only_lists {
         let path = top().join(PAGE);
@@ -159,6 +163,7 @@ fn run_checks(run: &Run, options: &Options) -> Result<bool, String> {
     let mut passed = true;
     for part in all_parts().filter(|part| options.selects(part)) {
         let units = units(&sources, part);
+        sources.update_keys(part, &units, &mut run.results_log());
         let is_due = |unit: &&Unit| {
             let results = run.results_log();
             let last =
@@ -198,6 +203,24 @@ mod tests {
             ["simulator, store", "kills", "growth of costs", "the restore drill"].map(count),
             [1, 1, 4, 3]
         );
+    }
+
+    #[test]
+    fn a_result_with_another_key_is_valid_only_if_its_commit_has_the_same_sources() {
+        let sources = Sources::of_head().expect("a checkout");
+        let part = all_parts().find(|part| part.name == "growth of costs").expect("a part");
+        let units = units(&sources, part);
+        let folder = std::env::temp_dir().join(format!("stria-keys-{}", std::process::id()));
+        let mut results = ResultsLog::open(&folder.join("results")).expect("a folder");
+        fs::remove_dir_all(&folder).expect("ours");
+        // A shallow clone has no second commit, so a folder of this one stands for other sources.
+        for (commit, is_valid) in [("HEAD", true), ("HEAD:docs", false), ("unknown", false)] {
+            let line = serde_json::json!({"part": part.name, "unit": commit, "key": "old", "commit": commit,
+                "seconds": 1, "outcome": "passed", "output": ""});
+            results.prepend(&line.to_string());
+            sources.update_keys(part, &units, &mut results);
+            assert_eq!(results.has_passed(part.name, commit, &units[0].key), is_valid, "{commit}");
+        }
     }
 
     #[test]
